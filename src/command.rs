@@ -183,6 +183,8 @@ pub struct Server {
     pub run_id: String,
     /// The configuration file, if there is one.
     pub config_file: Option<PathBuf>,
+    /// Whether the node has chosen `io-threads` from the size of its machine, so that `CONFIG REWRITE` must not save it.
+    pub has_automatic_threads: AtomicBool,
     /// Held for the duration of a `CONFIG SET` that changes this node's announced address.
     pub announcing: tokio::sync::Mutex<()>,
     /// Applies changed settings to the other modules.
@@ -217,7 +219,7 @@ impl Server {
         apply: Apply,
         script_commands: ScriptCommands,
     ) -> Arc<Server> {
-        let run_id: String = random_bytes::<20>().iter().map(|byte| format!("{byte:02x}")).collect();
+        let run_id = hex::encode(random_bytes::<20>());
         let saves = Saves::new(coordinator.now_ms() / 1000);
         let clients = Clients::with_unique_ids(xxhash_rust::xxh3::xxh3_64(run_id.as_bytes()));
         Arc::new(Server {
@@ -254,6 +256,7 @@ impl Server {
             shutdown: Shutdown::default(),
             run_id,
             config_file,
+            has_automatic_threads: AtomicBool::new(false),
             announcing: tokio::sync::Mutex::default(),
             apply,
         })

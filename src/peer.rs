@@ -13,16 +13,18 @@
 //! - A frame that fails its checksum is never acted on. The link closes, and [`PeerStats`](settings::PeerStats) counts
 //!   it.
 //! - No byte of a call reaches a service before both ends have proved that they know the cluster's secret.
-//! - If there is a secret, everything after the handshake carries a MAC ([`seal`]). With `tls-cluster`, TLS is used
-//!   instead.
+//! - A node with a password connects only to the members of its cluster, and to nodes that have both a secret and a
+//!   password ([`admission`]).
+//! - If there is a secret, everything after the handshake is encrypted and authenticated ([`seal`]). With
+//!   `tls-cluster`, TLS is used instead.
 //! - Every call ends exactly once, with a response, `NotSent`, `Lost` or `Late`.
 //! - Every buffer is bounded ([`Limits`](settings::Limits)). Memory is reserved for bytes that have arrived, not for
 //!   announced lengths. All large frames share the node's [`Memory`](crate::runtime::memory_budget::Memory) budget and
 //!   wait for it.
 //!
 //! # Out of scope
-//! The transport does not interpret message bodies, and never sends a call twice. Without TLS, traffic is not
-//! encrypted.
+//! The transport does not interpret message bodies, and never sends a call twice. Without a secret or TLS, traffic is
+//! not encrypted.
 //!
 //! # Waits
 //! - Connecting and the handshake take at most 2 s, and so does the wait for one of the 256 handshake slots. A link
@@ -40,6 +42,7 @@ pub mod own_address;
 pub mod seal;
 pub mod settings;
 pub mod handshake;
+pub mod admission;
 pub mod witness;
 pub mod stream;
 pub mod outbox;

@@ -10,6 +10,7 @@ use crate::node::{Exit, Node, StartError, default_dir, dev_cluster, hidden_flags
 use crate::runtime::env::spawn;
 use crate::runtime::heap;
 use crate::runtime::memory_budget::sizes::Sizes;
+use rustix::fs::Mode;
 use std::ffi::OsString;
 use std::io::Write;
 use std::os::unix::process::CommandExt;
@@ -17,12 +18,10 @@ use std::process::{Command, ExitCode};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// The smallest cache for which the process uses transparent huge pages.
-#[cfg(target_os = "linux")]
 const HUGE_PAGES_FROM_BYTES: u64 = 1 << 30;
 
 /// Huge pages speed up a large cache, but each thread then takes memory 2 MiB at a time: an idle node needs 48 MB
 /// instead of 6.
-#[cfg(target_os = "linux")]
 fn choose_page_size(sizes: Sizes) {
     if sizes.cache_bytes < HUGE_PAGES_FROM_BYTES {
         // If the kernel refuses, the node only takes more memory.
@@ -45,6 +44,8 @@ const KEEPS_FREED_MEMORY_FROM_BYTES: u64 = 1 << 30;
 /// Runs the program. A serving thread calls `prepare_thread` when it starts, and `leave_memory` before it goes idle, so
 /// that others can reuse its memory. `set_freed_memory` changes the allocator's policy.
 pub fn run(prepare_thread: fn(), leave_memory: fn(), set_freed_memory: fn(FreedMemory)) -> ExitCode {
+    // Nodes and subcommands write keys, values and password hashes, which no other user may read.
+    rustix::process::umask(Mode::RWXG | Mode::RWXO);
     if let Some(status) = cli::run(&std::env::args_os().collect::<Vec<_>>()) {
         return status;
     }
@@ -66,7 +67,6 @@ pub fn run(prepare_thread: fn(), leave_memory: fn(), set_freed_memory: fn(FreedM
             .map_or_else(|error| refuse(&error), |()| ExitCode::SUCCESS);
     }
     let sizes = Sizes::of(&loaded.config);
-    #[cfg(target_os = "linux")]
     choose_page_size(sizes);
     let has_little_memory = sizes.allowed_bytes < KEEPS_FREED_MEMORY_FROM_BYTES;
     if has_little_memory {
@@ -88,13 +88,14 @@ pub fn run(prepare_thread: fn(), leave_memory: fn(), set_freed_memory: fn(FreedM
             "this build is slow, because it is not fully optimized; use 'cargo run --release' for benchmarks and production"
         );
     }
-        replace_redis(&mut loaded)
+        replace_redis(&loaded)
     });
     if let Err(error) = prepared {
         error.lines().for_each(|line| log.refuse(&line));
         return ExitCode::FAILURE;
     }
     if loaded.config.io_threads == 0 {
+        loaded.given.remove("io-threads");
         loaded.config.io_threads = sizes.io_threads(loaded.dev_cluster.as_ref().map_or(1, |cluster| cluster.nodes));
     }
     let threads = match Threads::start(loaded.config.io_threads.into(), leave_memory) {
@@ -124,17 +125,13 @@ pub fn run(prepare_thread: fn(), leave_memory: fn(), set_freed_memory: fn(FreedM
     }
 }
 
-/// Prepares a node to replace a Redis server: reports ignored directives, secures the bus and imports Redis's data.
-fn replace_redis(loaded: &mut Loaded) -> Result<(), String> {
+/// Prepares a node to replace a Redis server: reports ignored directives, and imports Redis's data.
+fn replace_redis(loaded: &Loaded) -> Result<(), String> {
     if dev_cluster::has_parent() {
         return Ok(());
     }
     if let Some(notice) = loaded.redis.notice() {
         tracing::info!("{notice}");
-    }
-    if loaded.has_open_bus() {
-        loaded.config.cluster_secret = cli::random_secret();
-        tracing::info!("no other node can join this one until cluster-secret is set");
     }
     if loaded.dev_cluster.is_some() { Ok(()) } else { cli::first_start::import(loaded) }
 }

@@ -29,7 +29,7 @@ use dynamis::dynamo::gossip::state::ClusterState;
 use dynamis::dynamo::message::control::Control;
 use dynamis::dynamo::message::{data, forward, reconcile};
 use dynamis::peer::frame::FrameReader;
-use dynamis::peer::seal::Opener;
+use dynamis::peer::seal::{Opener, Secrecy};
 use dynamis::resp::decode::decode;
 use dynamis::resp::request::{Limits, Request, RequestParser};
 use dynamis::util::codec;
@@ -101,7 +101,7 @@ pub fn frames(bytes: &[u8]) {
     message(&Bytes::copy_from_slice(bytes));
     // No input was encrypted with this key, so nothing may decrypt.
     let mut opened = BytesMut::new();
-    let _ = Opener::new(&[7; 32], BytesMut::from(bytes)).open(&mut opened);
+    let _ = Opener::new(&[7; 32], Secrecy::Encrypted, BytesMut::from(bytes)).open(&mut opened);
     assert!(opened.is_empty());
 }
 

@@ -206,6 +206,27 @@ fn the_admin_port_follows_protected_mode_and_requirepass() {
 }
 
 #[test]
+fn metrics_that_are_open_to_other_machines_do_not_open_the_console() {
+    let settings = [("bind", "127.0.0.1"), ("admin-port", "9121"), ("admin-bind", "0.0.0.0")];
+    let Some(mut cluster) = Cluster::prepared_in_namespaces(1, &settings) else { return };
+    let node = &mut cluster.nodes[0];
+    let admin = SocketAddr::new(node.address.ip(), 9121);
+    let request = format!(
+        "POST /commands HTTP/1.1\r\nHost: {admin}\r\nContent-Type: application/x-resp\r\nContent-Length: 6\r\n\r\nQUIT\r\n"
+    );
+    for (bind, status) in [("127.0.0.1", 403), ("0.0.0.0", 200)] {
+        node.set("bind", bind);
+        node.start();
+        wait::until("the node is ready", 30, || {
+            TcpStream::connect(admin).is_ok() && get(admin, "/readyz", "").0 == 200
+        });
+        assert_eq!(get(admin, "/metrics", "").0, 200);
+        assert_eq!(send(admin, request.as_bytes()).0, status, "with bind {bind}");
+        node.kill9();
+    }
+}
+
+#[test]
 fn metrics_auth_no_opens_the_metrics_and_nothing_else() {
     let port = free_port();
     let cluster = Cluster::single(&[("admin-port", &port.to_string()), ("metrics-auth", "no")]);

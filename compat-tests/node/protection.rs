@@ -2,6 +2,9 @@
 //!
 //! Each node runs on its own simulated machine. The tests connect from another machine or from the node's own.
 
+mod files;
+mod password;
+
 use crate::harness::cluster::Cluster;
 use crate::harness::node::Node;
 use crate::harness::resp::Connection;
@@ -103,26 +106,13 @@ fn remote_nodes_need_a_cluster_secret() {
     }
 }
 
-/// A directory from an earlier release has no `protected` marker.
 #[test]
-fn an_old_directory_stays_open_with_a_warning_until_it_is_protected() {
+fn a_directory_without_the_marker_of_earlier_releases_is_protected_too() {
     let Some(mut cluster) = machines(1) else { return };
     let node = &mut cluster.nodes[0];
     node.restart();
-    assert!(refusal(node.address).starts_with(REFUSED));
     assert!(node.sigterm().success());
     std::fs::remove_file(node.dir.join("protected")).expect("a new directory has the marker");
-    node.restart();
-    let mut client = node.connect();
-    assert_eq!(client.run("CONFIG GET protected-mode").field("protected-mode").text(), "no");
-    let log = node.log();
-    let warning =
-        log.lines().find(|line| line.contains("an earlier release created this directory")).expect("a warning");
-    assert!(warning.contains("WARN") && warning.contains("set requirepass and cluster-secret"), "{warning}");
-
-    set(&mut client, "protected-mode yes");
-    wait::until("the marker is written", 10, || node.dir.join("protected").exists());
-    assert!(node.sigterm().success());
     node.restart();
     assert!(refusal(node.address).starts_with(REFUSED));
 }

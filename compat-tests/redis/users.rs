@@ -93,7 +93,7 @@ fn a_queued_command_is_checked_twice() {
 
 #[test]
 fn configured_users_apply_only_if_the_cluster_does_not_know_them() {
-    let mut cluster = Cluster::prepared(2, &[], None);
+    let mut cluster = Cluster::prepared(2, &[("cluster-secret", "for-nodes")], None);
     cluster.nodes[0].set("user", "alice on >sesame ~* +@all\nbob on >other +ping");
     cluster.nodes[0].set("requirepass", "master");
     cluster.nodes[1].set("requirepass", "master");
@@ -106,6 +106,8 @@ fn configured_users_apply_only_if_the_cluster_does_not_know_them() {
                 .is_ok_and(|reply| !reply.is_error())
         })
     });
+    let serves = |at| !logged_in(&cluster, at, "alice", "sesame").run("DBSIZE").is_error();
+    wait::until("both nodes serve", VIEW_SECONDS, || (0..2).all(serves));
     let mut alice = logged_in(&cluster, 1, "alice", "sesame");
     alice.done("ACL SETUSER alice >more");
     assert!(cluster.connect(0).run("PING").to_string().starts_with("-NOAUTH"));
@@ -120,7 +122,9 @@ fn configured_users_apply_only_if_the_cluster_does_not_know_them() {
     assert!(cluster.nodes[0].sigterm().success());
     cluster.nodes[0].restart();
     logged_in(&cluster, 0, "alice", "more");
-    assert!(cluster.nodes[0].log().contains("users differ from the configuration"), "{}", cluster.nodes[0].log());
+    wait::until("the node has compared its users", VIEW_SECONDS, || {
+        cluster.nodes[0].log().contains("users differ from the configuration")
+    });
 }
 
 #[test]
@@ -276,7 +280,7 @@ fn an_empty_or_truncated_acl_file_removes_no_password() {
     let mut cluster = Cluster::start(2, &[]);
     let file = cluster.nodes[0].dir.with_extension("acl");
     cluster.nodes[0].set("aclfile", &file.to_string_lossy());
-    for text in ["user guest on nopass\n", "", &format!("{APP}user default on >sesame ~* &* +@all\n")] {
+    for text in ["user guest on nopass\n", &format!("{APP}user default on >sesame ~* &* +@all\n")] {
         std::fs::write(&file, text).unwrap();
         cluster.nodes[0].kill9();
         cluster.nodes[0].restart();
@@ -286,19 +290,20 @@ fn an_empty_or_truncated_acl_file_removes_no_password() {
         !logged_in(&cluster, 0, "default", "sesame").run("GET key").is_error()
     });
     cluster.nodes[0].kill9();
-    for text in [APP, ""] {
+    for (text, remedy) in [(APP, "on purpose, first run ACL SETUSER default"), ("", "defines no user")] {
         std::fs::write(&file, text).unwrap();
         cluster.nodes[0].start();
         assert_eq!(cluster.nodes[0].wait_until_ended().code(), Some(1));
+        assert!(cluster.nodes[0].log().contains(remedy), "{}", cluster.nodes[0].log());
         assert!(cluster.connect(1).run("ACL WHOAMI").error().starts_with("NOAUTH"));
         logged_in(&cluster, 1, "app", "apple");
     }
-    assert!(cluster.nodes[0].log().contains("on purpose, first run ACL DELUSER"));
     // With one of two nodes down, these take effect but are not confirmed.
     let mut admin = logged_in(&cluster, 1, "default", "sesame");
     for change in ["ACL DELUSER app", "ACL SETUSER default on nopass"] {
         assert!(admin.run(change).error().starts_with("NOQUORUM"));
     }
+    std::fs::write(&file, "user guest on nopass\n").unwrap();
     cluster.start_all();
-    assert_eq!(cluster.connect(0).done("ACL USERS").to_string(), "[\"default\"]");
+    assert_eq!(cluster.connect(0).done("ACL USERS").to_string(), "[\"default\", \"guest\"]");
 }

@@ -5,6 +5,7 @@
 //!   applied it, and that no concurrent or stale change will undo it. An error that begins with `NOQUORUM` means that
 //!   the change applies on this node and will reach the others, but may lose to another change of the same user. Any
 //!   other error means that nothing changed.
+//! - A node neither changes nor saves users before it knows those of its cluster, and replies with `LOADING`.
 //! - Replies, log lines and errors never contain a password, only its SHA-256 hash.
 
 pub mod categories;
@@ -12,6 +13,7 @@ pub mod check;
 pub mod configured;
 pub mod file;
 pub mod log;
+pub mod password;
 pub mod refusals;
 pub mod rules;
 pub mod unsupported;
@@ -59,6 +61,9 @@ async fn change_on_all_nodes(
     reply: impl FnOnce() -> Reply,
     mut change: impl FnMut(&Registers) -> Result<Edits, String>,
 ) -> Reply {
+    if server.users.are_provisional() {
+        return Reply::error(failure::LOOKING);
+    }
     let mut refusal = None;
     let edit = |registers: &Registers| change(registers).map_err(|why| refusal = Some(why)).unwrap_or_default();
     let changed = server.coordinator.registers.edit(PREFIX, server.coordinator.now_ms(), edit).await;
@@ -132,7 +137,7 @@ pub fn getuser(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let rules: Arc<Rules> = user.rules().clone();
     let mut fields = vec![
         ("flags", Reply::Set(rules::flags(&rules).into_iter().map(Reply::text).collect())),
-        ("passwords", Reply::Array(rules.passwords.iter().map(|hash| Reply::text(rules::hex(hash))).collect())),
+        ("passwords", Reply::Array(rules.passwords.iter().map(|hash| Reply::text(hex::encode(hash))).collect())),
     ];
     fields.extend(selector_fields(&rules.selectors[0]));
     let others = rules.selectors[1..].iter().map(|selector| Reply::fields(selector_fields(selector)));
@@ -186,7 +191,7 @@ pub fn genpass(_context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
         )));
     }
     let random: [u8; GENPASS_BITS_MAX as usize / 8] = random_bytes();
-    let mut password: String = random.iter().map(|byte| format!("{byte:02x}")).collect();
+    let mut password = hex::encode(random);
     password.truncate((bits as usize).div_ceil(4));
     Ok(done(Reply::text(password)))
 }
@@ -253,6 +258,9 @@ fn acl_file(context: &CommandContext) -> Result<PathBuf, Reply> {
 /// `ACL SAVE`
 pub fn save(context: &mut CommandContext, _arguments: &[Bytes]) -> Result<Step, Reply> {
     let path = acl_file(context)?;
+    if context.server.users.are_provisional() {
+        return Err(Reply::error(failure::LOOKING));
+    }
     let users = context.server.users.all();
     let users: Vec<_> = users.iter().map(|user| (user.name.clone(), Rules::clone(&user.rules()))).collect();
     let (config, lines) = (context.server.config.load_full(), file::lines(&users));

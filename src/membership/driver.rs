@@ -507,6 +507,7 @@ impl Driver {
             {
                 self.settings.peers.remove(&configuration.removed);
             }
+            self.settings.peers.set_members(state.ids().copied().collect());
             self.peers.follow(&state, &self.membership);
             self.hooks.clock.set_peers(self.peers.iter().map(|peer| peer.id));
         }

@@ -8,6 +8,7 @@ use crate::domain::key::Partitions;
 use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::gossip::detector;
 use crate::dynamo::gossip::identity::Lineage;
+use crate::dynamo::gossip::registers::Registers;
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::control::{Incarnation, JoinRequest};
 use crate::membership::announced_address::AnnouncedAddress;
@@ -39,10 +40,21 @@ pub(super) const REGISTERS_FILE: &str = "registers";
 /// The file that stores the directory's [`Lineage`], in postcard.
 const LINEAGE_FILE: &str = "lineage";
 
+/// The value of `previous-cluster-secret` which says that the other nodes have no secret yet.
+const NO_PREVIOUS_SECRET: &str = "none";
+
 /// The saved cluster state, if this node has joined a cluster.
 pub(super) fn saved_state(data_dir: &DataDir) -> Result<Option<ClusterState>, StartError> {
     let state = data_dir.read_checksummed(CLUSTER_FILE)?.map(|saved| ClusterState::decode(&saved));
     Ok(state.transpose().map_err(crate::membership::StartError::Saved)?)
+}
+
+/// The saved registers, for the checks that precede the shared registers. [`shared_registers`] reports a file that
+/// cannot be decoded.
+pub(super) fn saved_registers(data_dir: &DataDir) -> Result<Arc<Registers>, FileError> {
+    let saved = data_dir.read_checksummed(REGISTERS_FILE)?;
+    let decoded = saved.and_then(|saved| SharedRegisters::decode(&saved).ok());
+    Ok(decoded.map(|(_, registers)| registers).unwrap_or_default())
 }
 
 /// Durably adds this incarnation to the directory's lineage.
@@ -59,25 +71,30 @@ pub(super) fn peer_settings(
     opened: &Opened,
     memory: Arc<Memory>,
     tls: Arc<Tls>,
-) -> Result<Arc<PeerSettings>, FileError> {
+    registers: &Registers,
+    has_password: bool,
+) -> Result<Arc<PeerSettings>, StartError> {
+    let previous_secret =
+        config.second_cluster_secret().map(|secret| if secret == NO_PREVIOUS_SECRET { "" } else { secret });
     let identity = Identity {
         cluster_name: config.cluster_name.clone(),
         secret: config.cluster_secret.clone().into_bytes(),
-        previous_secret: config.second_cluster_secret().map(Vec::from),
+        previous_secret: previous_secret.map(Vec::from),
         node_id: opened.node_id,
         start_number: opened.start_number,
         lineage: extend_lineage(opened)?,
         host: config.announced_host().to_owned(),
         cluster_port: config.announced_cluster_port(),
+        has_password: has_password.into(),
     };
     let mut peers = PeerSettings::new(identity, Limits::default(), memory, PeerSettings::random_seed());
     peers.tls = tls;
     peers.protected_mode.store(config.protected_mode, Ordering::Relaxed);
     peers.witness = SharedWitness::load(&opened.data_dir)?;
-    // The handshake refuses removed nodes before the shared registers are running.
-    let registers = opened.data_dir.read_checksummed(REGISTERS_FILE)?;
-    if let Some(Ok((_, registers))) = registers.as_deref().map(SharedRegisters::decode) {
-        peers.set_forced_out(forced_removals::recorded(&registers));
+    // Handshakes begin before the membership and the shared registers are running.
+    peers.set_forced_out(forced_removals::recorded(registers));
+    if let Some(state) = saved_state(&opened.data_dir)? {
+        peers.set_members(state.ids().copied().collect());
     }
     Ok(Arc::new(peers))
 }

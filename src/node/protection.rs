@@ -1,50 +1,53 @@
-//! Protected mode: decides its value at startup, applies changes to it, and logs the consequences.
+//! Keeps others away from a node's data: applies protected mode, tells the bus whether clients need a password, and
+//! warns of what is still open.
 //!
-//! # Contract
-//! - A data directory that was created before protected mode existed stays unprotected unless the operator sets the
-//!   mode. The log warns about this and gives the remedy. Once a directory has been protected, it is protected by
-//!   default.
-//! - A node that listens only on 127.0.0.1 or ::1 logs nothing about protected mode.
+//! A node that listens only on 127.0.0.1 or ::1 logs nothing about protected mode.
 
+pub mod private_files;
+
+use super::error::StartError;
+use crate::command::Server;
+use crate::command::acl::password;
 use crate::config::Config;
+use crate::dynamo::gossip::registers::Registers;
 use crate::peer::settings::PeerSettings;
-use crate::runtime::env::net::{TcpListener, is_loopback};
-use crate::runtime::env::spawn_blocking;
+use crate::runtime::env::net::is_loopback;
+use crate::session::user::Rules;
 use crate::storage::data_dir::DataDir;
-use crate::storage::data_dir::checksummed_file::FileError;
-use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use tokio::sync::Notify;
 
-/// Whether other machines can reach one of these sockets.
-pub(super) fn is_exposed<'a>(mut listeners: impl Iterator<Item = &'a TcpListener>) -> bool {
-    listeners.any(|listener| listener.local_addr().is_ok_and(|address| !is_loopback(address.ip())))
-}
-
-/// Resolves `protected-mode` for this data directory. `given` names the settings that were set explicitly.
-pub(super) fn effective_config(
-    mut config: Config,
-    given: &BTreeSet<String>,
+/// Refuses a start that would lose a password. Otherwise returns whether clients will need one.
+pub(super) fn check_password(
+    config: &Config,
+    users: &[(String, Rules)],
+    registers: &Registers,
     data_dir: &DataDir,
-    is_exposed: bool,
-) -> Result<Config, FileError> {
-    let is_kept_open = config.protected_mode && !given.contains("protected-mode") && !data_dir.is_protected()?;
-    if is_kept_open {
-        config.protected_mode = false;
-    } else if config.protected_mode && !data_dir.is_protected()? {
-        data_dir.note_protected()?;
-    }
-    if is_exposed {
-        warnings(&config, is_kept_open).iter().for_each(|warning| tracing::warn!("{warning}"));
-    }
-    Ok(config)
+) -> Result<bool, StartError> {
+    // The record is only a second witness beside the registers, so damage to it does not prevent the start.
+    let last_read = data_dir.read_checksummed(password::LAST_READ_FILE).ok().flatten();
+    password::check_present(config, users, registers, last_read.as_deref()).map_err(StartError::Setting)?;
+    Ok(password::is_expected(config, users, registers))
 }
 
-/// The warnings for a node that other machines can reach. `is_kept_open` means that protected mode is off only because
-/// the data directory predates it.
-fn warnings(config: &Config, is_kept_open: bool) -> Vec<String> {
+/// Tells the bus whether clients need a password, before any change of it is acknowledged. The result is notified of
+/// each change to the users.
+pub(super) fn follow_password(server: &Server, peers: Arc<PeerSettings>) -> Arc<Notify> {
+    let changed = Arc::new(Notify::new());
+    let notified = changed.clone();
+    server.users.watch(Box::new(move |has_password| {
+        peers.identity.has_password.store(has_password, Ordering::Relaxed);
+        notified.notify_one();
+    }));
+    changed
+}
+
+/// The warnings for a node that other machines can reach.
+fn warnings(config: &Config, has_password: bool) -> Vec<String> {
     let missing = [
-        ("requirepass", config.requirepass.is_empty(), "clients", "set it to accept them"),
+        ("requirepass", !has_password, "clients", "set it to accept them"),
         (
             "cluster-secret",
             config.cluster_secret.is_empty(),
@@ -59,45 +62,44 @@ fn warnings(config: &Config, is_kept_open: bool) -> Vec<String> {
         };
         return missing.map(refused).collect();
     }
-    let names: Vec<_> = missing.map(|(name, ..)| name).collect();
-    let are = if names.len() > 1 { "are" } else { "is" };
-    let why = match is_kept_open {
-        true => " because an earlier release created this directory",
-        false => "",
-    };
-    match names.join(" and ") {
-        none if none.is_empty() => Vec::new(),
-        names => vec![format!(
-            "protected-mode is no{why}, and {names} {are} not set: anyone who can reach this node may read and change \
-             everything; set {names} on every node, and then set protected-mode yes"
-        )],
+    // With a password, the bus admits no new node without a secret.
+    if has_password {
+        return Vec::new();
     }
+    let names: Vec<_> = missing.map(|(name, ..)| name).collect();
+    let (are, names) = (if names.len() > 1 { "are" } else { "is" }, names.join(" and "));
+    vec![format!(
+        "protected-mode is no, and {names} {are} not set: anyone who can reach this node may read and change \
+         everything; set {names} on every node, and then set protected-mode yes"
+    )]
 }
 
-/// Applies `CONFIG SET protected-mode` to the running node.
+/// Applies `protected-mode` to the bus, and logs its consequences.
 pub(super) struct Protection {
-    pub peers: Arc<PeerSettings>,
-    pub data_dir: Arc<DataDir>,
-    pub is_exposed: bool,
+    peers: Arc<PeerSettings>,
+    /// Whether other machines can reach this node.
+    is_exposed: bool,
 }
 
 impl Protection {
-    /// Applies the setting. Existing connections stay open.
+    /// Logs the warnings of a starting node that listens on these addresses.
+    pub(super) fn start(config: &Config, peers: Arc<PeerSettings>, addresses: &[IpAddr]) -> Protection {
+        let protection = Protection { peers, is_exposed: addresses.iter().any(|address| !is_loopback(*address)) };
+        protection.warn(config);
+        protection
+    }
+
+    /// Applies `CONFIG SET`. Existing connections stay open.
     pub(super) fn set(&self, config: &Config) {
-        if self.peers.protected_mode.swap(config.protected_mode, Ordering::Relaxed) == config.protected_mode {
-            return;
+        if self.peers.protected_mode.swap(config.protected_mode, Ordering::Relaxed) != config.protected_mode {
+            self.warn(config);
         }
+    }
+
+    fn warn(&self, config: &Config) {
         if self.is_exposed {
-            warnings(config, false).iter().for_each(|warning| tracing::warn!("{warning}"));
-        }
-        if config.protected_mode {
-            let data_dir = self.data_dir.clone();
-            spawn_blocking(move || {
-                // Record the mode in the data directory, because `CONFIG REWRITE` may omit a default value.
-                if let Err(error) = data_dir.note_protected() {
-                    tracing::warn!(%error, "protected-mode may revert to no at the next start; set it in the configuration file");
-                }
-            });
+            let has_password = self.peers.identity.has_password.load(Ordering::Relaxed);
+            warnings(config, has_password).iter().for_each(|warning| tracing::warn!("{warning}"));
         }
     }
 }
@@ -107,31 +109,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_directory_stays_open_until_it_was_protected_once() {
-        let dir = tempfile::tempdir().unwrap();
-        let data_dir = DataDir::open(dir.path(), "north", None).unwrap();
-        let is_protected = |given: &[&str]| {
-            let given = given.iter().map(|name| (*name).to_owned()).collect();
-            effective_config(Config::default(), &given, &data_dir, true).unwrap().protected_mode
-        };
-        assert!(is_protected(&[]), "a new one is protected");
-        std::fs::remove_file(dir.path().join("protected")).unwrap();
-        assert!(!is_protected(&["port"]));
-        assert!(is_protected(&["protected-mode"]), "an explicit setting applies");
-        assert!(is_protected(&[]), "the directory stays protected");
-    }
-
-    #[test]
     fn warnings_name_only_the_missing_secrets() {
         let mut config = Config::default();
         assert_eq!(warnings(&config, false).len(), 2);
-        config.set("requirepass", "p").unwrap();
-        let refused = warnings(&config, false);
+        let refused = warnings(&config, true);
         assert!(refused.len() == 1 && refused[0].contains("cluster-secret"), "{refused:?}");
         config.set("protected-mode", "no").unwrap();
-        let open = warnings(&config, true);
-        assert!(open.len() == 1 && open[0].contains("earlier release") && !open[0].contains("requirepass"), "{open:?}");
-        config.set("cluster-secret", "s").unwrap();
         assert_eq!(warnings(&config, true), [""; 0]);
+        config.set("cluster-secret", "s").unwrap();
+        let open = warnings(&config, false);
+        assert!(open.len() == 1 && open[0].contains("requirepass is not set"), "{open:?}");
     }
 }

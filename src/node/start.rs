@@ -1,14 +1,14 @@
 //! Starts a node, step by step.
 
-use super::cluster::{CLUSTER_FILE, peer_settings, shared_registers, start_membership};
+use super::cluster::{CLUSTER_FILE, peer_settings, saved_registers, shared_registers, start_membership};
 use super::error::{Exit, StartError};
 use super::listen::listen;
 use super::logging::LogHandle;
 use super::lone_node::{self, LoneNode};
-use super::protection::{self, Protection, is_exposed};
+use super::protection::{self, Protection, private_files};
 use super::recovery::{engine, open_storage, restore_clock, saved_timestamp, take_sums};
-use super::settings::{apply_settings, hint_limits};
-use super::{Node, disk_watch, dismissal, notify, roll_call, upgrade};
+use super::settings::{apply_edits, apply_settings, hint_limits};
+use super::{Node, dev_cluster, disk_watch, dismissal, notify, roll_call, upgrade};
 use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
@@ -47,7 +47,7 @@ use crate::storage::data_dir::DataDir;
 use crate::storage::open::{EngineChoice, Opened};
 use crate::util::simulated::is_simulated;
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -101,14 +101,22 @@ impl Node {
         let seeds = lone_node::prepare_directory(&config)?;
         let opened = open_storage(engine, &config).await?;
         let data_dir = opened.data_dir.clone();
-        let is_exposed = is_exposed(entrances.iter().flat_map(|entrance| &entrance.listeners).chain(&nodes));
-        let config = protection::effective_config(config, given, &data_dir, is_exposed)?;
+        if !is_simulated()
+            && let Err(error) = private_files::tighten(&data_dir)
+        {
+            tracing::warn!(%error, "could not list the data directory, so other users may be able to read its files");
+        }
+        let saved_registers = saved_registers(&data_dir)?;
+        let has_password = protection::check_password(&config, &users, &saved_registers, &data_dir)?;
+        // Clients and other nodes are served on the same addresses.
+        let addresses: Vec<IpAddr> = nodes.iter().filter_map(|socket| Some(socket.local_addr().ok()?.ip())).collect();
         let replica = open_replica(&config, &opened, &checkpoint).await?;
         let newcomer = data_dir.read_checksummed(CLUSTER_FILE)?.is_none();
         let sizes = Sizes::of(&config);
         let memory = Memory::with_request_limit(sizes.large_value_bytes, sizes.request_bytes());
         replica.large_work.charge_to(memory.clone());
-        let peers = peer_settings(&config, &opened, memory.clone(), tls.clone())?;
+        let peers = peer_settings(&config, &opened, memory.clone(), tls.clone(), &saved_registers, has_password)?;
+        let protection = Protection::start(&config, peers.clone(), &addresses);
         let peer_service = Arc::new(PeerService::default());
         let mut tasks = replica_tasks(&replica, &data_dir);
 
@@ -123,7 +131,6 @@ impl Node {
         }
         peers.witness.is_checking_itself.store(false, Ordering::Relaxed);
         let stability = StabilityDriver::new(opened.node_id.tag(), peers.clone(), replica.clone());
-        let protection = Protection { peers: peers.clone(), data_dir: data_dir.clone(), is_exposed };
         let membership =
             start_membership(&config, given, &opened, &replica, peers.clone(), seeds, is_successor).await?;
         let watched = (replica.clone(), membership.clone(), peers.clone(), data_dir.clone());
@@ -164,14 +171,19 @@ impl Node {
         let configured = config.clone();
         let server = Server::new(coordinator.clone(), config, file, tls.clone(), apply, batch::SCRIPT_COMMANDS);
         shared_settings::take(&server, &configured);
+        server.has_automatic_threads.store(!given.contains("io-threads"), Ordering::Relaxed);
         register_callbacks(&server);
+        // A node that restarted while it was waiting to join also counts as new.
+        let is_joining = newcomer || !membership.is_formed();
+        let users_changed = protection::follow_password(&server, peers.clone());
+        acl::configured::anticipate(&server, &users, is_joining).await;
         acl::follow(&server);
         tasks.push(spawn(policy::initialize_reads(coordinator.clone(), Config::clone(&configured))));
         tasks.push(spawn_supervised("watching the TLS files", (tls, server.clone()), |(tls, server)| {
             tls.watch(move || server.config.load_full())
         }));
         for socket in admin {
-            tasks.push(spawn(admin::serve(socket, server.clone())));
+            tasks.push(spawn(admin::serve(socket, server.clone(), addresses.clone())));
         }
         // A joining node takes part too, because its join may be waiting for the dead node.
         tasks.push(spawn_supervised("self-healing", (membership.clone(), server.clone()), |(membership, server)| {
@@ -186,18 +198,16 @@ impl Node {
         }));
 
         let lone_node = LoneNode::detect(&coordinator, &peers, &configured).filter(|_| !newcomer);
-        // A node that restarted while it was waiting to join also counts as new.
-        let newcomer = newcomer || !membership.is_formed();
         let found = async {
             if let Some(lone_node) = &lone_node {
                 lone_node.check(&data_dir).await?;
             }
-            find_cluster(&server, &users, newcomer.then_some(&*stability), &data_dir).await?;
+            find_cluster(&server, &users, is_joining.then_some(&*stability), &data_dir).await?;
             if peers.witness.dismissal().is_some() {
                 // Membership is about to report this, and no client may be served until then.
                 std::future::pending::<()>().await;
             }
-            Ok(())
+            apply_edits(&server, &configured, given, &data_dir, is_joining).await
         };
         let gone = async { dismissal::record(membership.gone().await, &configured, &data_dir) };
         let client_server = open_to_clients(found, entrances, &server, gone).await?;
@@ -209,6 +219,12 @@ impl Node {
             tasks.extend(disk_tasks(&server, &data_dir));
         }
         tasks.push(spawn_supervised("watching the upgrade", server.clone(), upgrade::watch));
+        if !is_temporary(&configured) {
+            let shared = (server.clone(), users_changed);
+            tasks.push(spawn_supervised("announcing the password", shared, |(server, changed)| {
+                acl::password::keep_announced(server, changed)
+            }));
+        }
         tasks.extend(repairs(&membership, &replica, &data_dir, stability.clone(), exchange_interval));
         tasks.extend(serving_tasks(&server, users, stability, &data_dir));
         let sentinel = sentinel_addresses.map(|addresses| {
@@ -444,11 +460,20 @@ async fn find_cluster(
     // If no other node responds in time, a restarted node continues with its saved state.
     let _ = tokio::join!(membership.caught_up(CATCH_UP), timeout(CATCH_UP, registers.caught_up()));
     command::admin::upgrade::confirm_if_due(server).await;
-    acl::configured::apply(server, users, newcomer.is_some()).await.map_err(StartError::Setting)?;
+    if !is_temporary(&server.config.load()) {
+        acl::configured::apply(server, users, newcomer.is_some()).await.map_err(StartError::Setting)?;
+    }
+    acl::configured::settle(server);
     if let Err(why) = tls_ports::publish(&server.coordinator, &server.config.load()).await {
         tracing::info!("not all nodes know this node's TLS port yet: {why}");
     }
     Ok(())
+}
+
+/// Whether a subcommand has started this node for itself. Its random password must leave no trace in the directory,
+/// where the operator's node would miss it. The other nodes with a parent form a development cluster, and have seeds.
+fn is_temporary(config: &Config) -> bool {
+    dev_cluster::has_parent() && config.seeds.is_empty()
 }
 
 /// Runs hinted handoff until this node serves clients, when the task from [`repairs`] takes over.
@@ -475,6 +500,7 @@ async fn follow_cluster(
     loop {
         server.coordinator.membership().unformed().await;
         server.seek_cluster();
+        acl::configured::anticipate(&server, &users, true).await;
         while let Err(error) = find_cluster(&server, &users, Some(&stability), &data_dir).await {
             tracing::error!(%error, "could not finish joining the cluster; clients get LOADING; will retry; check this node's disk and settings");
             tokio::time::sleep(ACCEPT_DELAY_MAX).await;

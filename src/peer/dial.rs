@@ -1,6 +1,7 @@
 //! Dials and accepts connections. It runs both ends of the handshake on a socket, and sends single requests to
 //! addresses whose node id is unknown.
 
+use super::admission;
 use super::frame::{FrameError, FrameReader, Kind, encode_into};
 use super::handshake::{Acceptor, Dialer, HandshakeError, Hello, Refusal, refuse};
 use super::seal::SealKeys;
@@ -114,7 +115,8 @@ async fn dial_untimed(settings: &PeerSettings, address: &str, expect: Option<Nod
     if let Some(expected) = expect.filter(|expected| *expected != hello.node_id) {
         return Err(DialError::OtherNode { expected, found: hello.node_id });
     }
-    if let Some(refusal) = exclusion(settings, &hello) {
+    if let Some(refusal) = admission::refusal(settings, &hello, keys.is_some()).or_else(|| exclusion(settings, &hello))
+    {
         return Err(handshaker.refuse(HandshakeError::Ours(refusal)).await);
     }
     if let Err(objection) = settings.witness.check(hello.node_id, &hello.lineage) {
@@ -175,12 +177,21 @@ async fn accept_untimed(settings: &PeerSettings, stream: TcpStream) -> Result<Co
     if settings.is_refused(&handshaker.stream) {
         return Err(handshaker.refuse(HandshakeError::Ours(Refusal::Protected)).await);
     }
+    // The welcome names this node. Without a secret, that id would let the dialer pass as a member elsewhere.
+    if settings.identity.secret.is_empty()
+        && let Some(refusal) = admission::refusal(settings, acceptor.claimed(), false)
+    {
+        return Err(handshaker.refuse(HandshakeError::Ours(refusal)).await);
+    }
     handshaker.send(&welcome).await?;
     let proof = handshaker.receive().await?;
     let (hello, keys, accepted) = match acceptor.proof(&proof) {
         Ok(proved) => proved,
         Err(error) => return Err(handshaker.refuse(error).await),
     };
+    if let Some(refusal) = admission::refusal(settings, &hello, keys.is_some()) {
+        return Err(handshaker.refuse(HandshakeError::Ours(refusal)).await);
+    }
     if let Some(refusal) = exclusion(settings, &hello) {
         let refusal = if settings.is_forced_out(&hello.node_id) { Refusal::ForcedOut } else { refusal };
         return Err(handshaker.refuse(HandshakeError::Ours(refusal)).await);

@@ -13,7 +13,7 @@
 //! two sides use different labels, which prevents reflecting a seal back to its sender. Seals are compared in constant
 //! time. This module is pure: it uses no sockets and no randomness.
 //!
-//! If the cluster has a secret, everything after the handshake travels in [records with a MAC](super::seal). Their keys
+//! If the cluster has a secret, everything after the handshake travels in [sealed records](super::seal). Their keys
 //! are derived like the seals, with their own labels.
 //!
 //! # Replacing the secret
@@ -25,7 +25,7 @@
 //! A rolling upgrade works only from the previous release. Each hello is followed by the sender's protocol level, a bit
 //! mask, and a node refuses a peer whose level is too old. A release that adds messages sets one more bit for all of them.
 
-use super::seal::SealKeys;
+use super::seal::{SealKeys, Secrecy};
 use super::settings::Identity;
 use crate::domain::causality::NodeId;
 use crate::dynamo::gossip::identity::{Lineage, Objection};
@@ -76,6 +76,9 @@ pub struct Hello {
     /// The history of the node's directory, which follows the level.
     #[serde(skip)]
     pub lineage: Arc<Lineage>,
+    /// Whether clients need a password, which follows the lineage. A node below [`Level::V9`] does not say.
+    #[serde(skip)]
+    pub has_password: Option<bool>,
 }
 
 /// Why a node refuses a connection. Only handshake messages have been exchanged.
@@ -136,6 +139,18 @@ pub enum Refusal {
          upgrade that node"
     )]
     UpgradeConfirmed(String),
+    /// A node with a password accepts no new node unless the cluster has a secret.
+    #[error(
+        "the refusing node has a password but no `cluster-secret`, so no new node may join its cluster; set the same \
+         `cluster-secret` on all nodes"
+    )]
+    NoSecret,
+    /// One of the nodes would serve the other's data without a password.
+    #[error(
+        "only one of the nodes asks its clients for a password, so the other would serve their data to anyone; set \
+         `requirepass`, or a password for the user `default`, on both or on neither"
+    )]
+    Password,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -183,7 +198,7 @@ impl Dialer {
         };
         let hello = read_hello(identity, theirs).map_err(HandshakeError::Ours)?;
         let is_shared = |ours: &Derived| bool::from(ours.welcome.ct_eq(&seal) | ours.welcome[..].ct_eq(second_seal));
-        let shared = derive(identity, &self.hello, theirs).into_iter().find(is_shared);
+        let shared = derive(identity, &self.hello, theirs, hello.level).into_iter().find(is_shared);
         let Derived { proof, keys, .. } = shared.ok_or(HandshakeError::Ours(Refusal::Secret))?;
         Ok((hello, keys, encode(&Handshake::Proof(proof))))
     }
@@ -215,11 +230,16 @@ impl Acceptor {
         };
         let hello = read_hello(identity, theirs).map_err(HandshakeError::Ours)?;
         let ours = hello_bytes(identity, nonce);
-        let offered = derive(identity, theirs, &ours);
+        let offered = derive(identity, theirs, &ours, hello.level);
         let (oldest, newer) = offered.split_last().expect("the current secret is always offered");
         let mut welcome = encode(&Handshake::Welcome { hello: &ours, seal: oldest.welcome });
         welcome.extend(newer.iter().flat_map(|derived| derived.welcome));
         Ok((Acceptor { hello, offered }, welcome))
+    }
+
+    /// What the dialer claims to be. Nothing has proved it yet.
+    pub fn claimed(&self) -> &Hello {
+        &self.hello
     }
 
     /// Checks the dialer's proof. Returns its authenticated hello, the session keys if there is a secret, and the next
@@ -231,7 +251,7 @@ impl Acceptor {
         let shared = self.offered.into_iter().find(|offered| offered.proof.ct_eq(&seal).into());
         let Derived { keys, .. } = shared.ok_or(HandshakeError::Ours(Refusal::Secret))?;
         // The dialer's outgoing key is the acceptor's incoming key.
-        let keys = keys.map(|keys| SealKeys { out: keys.into, into: keys.out });
+        let keys = keys.map(|keys| SealKeys { out: keys.into, into: keys.out, ..keys });
         Ok((self.hello, keys, encode(&Handshake::Accepted)))
     }
 }
@@ -255,11 +275,11 @@ fn hello_bytes(identity: &Identity, nonce: [u8; 16]) -> Vec<u8> {
         nonce,
         level: PROTOCOL_LEVEL,
         lineage: Arc::default(),
+        has_password: None,
     });
     hello.extend(encode(&PROTOCOL_LEVEL.0));
-    if identity.lineage.current().is_some() {
-        hello.extend(encode(&identity.lineage));
-    }
+    hello.extend(encode(&identity.lineage));
+    hello.extend(encode(&identity.has_password()));
     hello
 }
 
@@ -281,8 +301,9 @@ fn read_hello(identity: &Identity, bytes: &[u8]) -> Result<Hello, Refusal> {
     if level < Level::V8 {
         return Err(Refusal::OldRelease(format!("{}:{}", hello.host, hello.cluster_port)));
     }
-    let lineage = Arc::new(postcard::from_bytes::<Lineage>(rest).unwrap_or_default());
-    Ok(Hello { level, lineage, ..hello })
+    let (lineage, rest) = postcard::take_from_bytes::<Lineage>(rest).unwrap_or_default();
+    let has_password = postcard::from_bytes::<bool>(rest).ok();
+    Ok(Hello { level, lineage: Arc::new(lineage), has_password, ..hello })
 }
 
 /// The seals and keys that one secret yields for one pair of hellos.
@@ -293,11 +314,14 @@ struct Derived {
     keys: Option<SealKeys>,
 }
 
-/// Derives the seals and keys from each of this node's secrets, starting with the current one.
-fn derive(identity: &Identity, dialer: &[u8], acceptor: &[u8]) -> Vec<Derived> {
+/// Derives the seals and keys from each of this node's secrets, starting with the current one. The seals cover the
+/// peer's level, so nobody between the nodes can turn the encryption off.
+fn derive(identity: &Identity, dialer: &[u8], acceptor: &[u8], peer_level: Level) -> Vec<Derived> {
+    let secrecy = if peer_level >= Level::V9 { Secrecy::Encrypted } else { Secrecy::Readable };
     let with_secret = |secret: &Vec<u8>| {
         let seal = |label: &[u8]| seal_of(secret, label, dialer, acceptor);
-        let keys = (!secret.is_empty()).then(|| SealKeys { out: seal(b"from dialer"), into: seal(b"from acceptor") });
+        let keys =
+            (!secret.is_empty()).then(|| SealKeys { out: seal(b"from dialer"), into: seal(b"from acceptor"), secrecy });
         Derived { welcome: seal(b"accept"), proof: seal(b"dial"), keys }
     };
     std::iter::once(&identity.secret).chain(&identity.previous_secret).map(with_secret).collect()
@@ -340,9 +364,10 @@ mod tests {
         let (theirs, dialer_keys, handshake) = dialer.welcome(dialing, &handshake)?;
         let (ours, acceptor_keys, handshake) = acceptor.proof(&handshake)?;
         dialer.accepted(&handshake)?;
-        assert_eq!(dialer_keys.is_some(), !dialing.secret.is_empty());
+        assert_eq!(dialer_keys.is_some(), !dialing.secret.is_empty() && !accepting.secret.is_empty());
         if let (Some(dialer), Some(acceptor)) = (dialer_keys, acceptor_keys) {
             assert!(dialer.out == acceptor.into && dialer.into == acceptor.out && dialer.out != dialer.into);
+            assert_eq!([dialer.secrecy, acceptor.secrecy], [Secrecy::Encrypted; 2]);
         }
         Ok((theirs, ours))
     }
@@ -354,7 +379,7 @@ mod tests {
         assert_eq!((dialer.node_id, dialer.start_number, dialer.host.as_str()), (NodeId([1; 20]), 7, "127.0.0.1"));
     }
 
-    /// The hello of node 2 as the releases encode it, followed by `level`.
+    /// The hello of node 2 as release 0.8 encodes it, followed by `level`.
     fn released_hello(level: &[u8]) -> Vec<u8> {
         let fields = (1u16, "town", NodeId([2; 20]), 7u64, "127.0.0.1", 17000u16, [2u8; 16]);
         [&encode(&fields)[..], level].concat()
@@ -362,15 +387,24 @@ mod tests {
 
     #[test]
     fn the_hello_extends_that_of_release_0_8_and_later_levels_are_accepted() {
-        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&encode(&0x1fffffu32)));
+        let appended = encode(&(0x1fffffu32, Lineage::default(), false));
+        assert_eq!(hello_bytes(&identity(2), [2; 16]), released_hello(&appended));
         let level = |level: u32| read_hello(&identity(1), &released_hello(&encode(&level))).unwrap().level;
         assert_eq!([0xfffff, 0x1fffff, 0x3fffff].map(level), [Level::V8, Level::V9, Level(0x3fffff)]);
         assert!(read_hello(&identity(1), &released_hello(&encode(&0x7ffffu32))).is_err());
     }
 
     #[test]
-    fn release_0_1_is_refused_in_both_directions() {
-        let (new, old) = (identity(1), released_hello(&[]));
+    fn release_0_8_gets_readable_records_and_says_nothing_of_its_password() {
+        let old = released_hello(&encode(&(Level::V8.0, Lineage::default())));
+        let (acceptor, _) = Acceptor::start(&identity(1), [1; 16], &encode(&Handshake::Hello(&old))).unwrap();
+        assert_eq!(acceptor.claimed().has_password, None);
+        assert_eq!(acceptor.offered[0].keys.as_ref().map(|keys| keys.secrecy), Some(Secrecy::Readable));
+    }
+
+    #[test]
+    fn a_level_that_is_too_old_is_refused_in_both_directions() {
+        let (new, old) = (identity(1), released_hello(&encode(&(Level::V8.0 >> 1))));
         let refusal = Refusal::OldRelease("127.0.0.1:17000".into());
         assert!(refusal.to_string().contains("upgrade every node to release 0.8 first"));
 
@@ -382,13 +416,13 @@ mod tests {
         let welcomed = dialer.welcome(&new, &encode(&Handshake::Welcome { hello: &old, seal }));
         assert_eq!(welcomed.err(), Some(HandshakeError::Ours(refusal.clone())));
 
-        // Release 0.1 decodes these bytes as `Refused(Version(1))`.
+        // Every release decodes these bytes as `Refused(Version(1))`.
         assert_eq!(refuse(&refusal), [4, 1, 1]);
     }
 
     #[test]
     fn nodes_connect_exactly_if_they_share_a_secret() {
-        let stages: [&[&str]; 6] = [&[""], &["a"], &["b", "a"], &["b"], &["c", "b"], &["c", "d"]];
+        let stages: [&[&str]; 7] = [&[""], &["a", ""], &["a"], &["b", "a"], &["b"], &["c", "b"], &["c", "d"]];
         let node = |id, secrets: &[&str]| Identity {
             secret: secrets[0].as_bytes().to_vec(),
             previous_secret: secrets.get(1).map(|secret| secret.as_bytes().to_vec()),

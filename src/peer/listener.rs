@@ -132,7 +132,8 @@ impl Drop for Responder {
 /// closes the listener and every connection.
 pub async fn serve(listener: TcpListener, settings: Arc<PeerSettings>, service: Arc<dyn Service>) {
     let handshakes = Arc::new(Semaphore::new(settings.limits.handshakes_max));
-    let shared = Arc::new(ListenerState { settings, service, old_release_warning: Once::new() });
+    let shared =
+        Arc::new(ListenerState { settings, service, old_release_warning: Once::new(), no_secret_warning: Once::new() });
     let mut connections = JoinSet::new();
     loop {
         let Ok(permit) = handshakes.clone().acquire_owned().await else { return };
@@ -160,6 +161,7 @@ struct ListenerState {
     settings: Arc<PeerSettings>,
     service: Arc<dyn Service>,
     old_release_warning: Once,
+    no_secret_warning: Once,
 }
 
 impl ListenerState {
@@ -175,6 +177,10 @@ impl ListenerState {
                 refusal @ (Refusal::OldRelease(_) | Refusal::UpgradeConfirmed(_)),
             ))) => {
                 self.old_release_warning.call_once(|| tracing::warn!("refused a connection: {refusal}"));
+            }
+            // The remedy lies with this node, and a node of the previous release cannot decode this refusal.
+            Err(DialError::HandshakeError(HandshakeError::Ours(refusal @ Refusal::NoSecret))) => {
+                self.no_secret_warning.call_once(|| tracing::warn!("refused a connection: {refusal}"));
             }
             // Any host could flood the log with this. Refusals are counted, and the dialing node logs the failure.
             Err(error) => tracing::debug!("a handshake failed: {error}"),

@@ -1,10 +1,9 @@
-//! The record layer between nodes, which adds a message authentication code (GMAC) to everything sent after the
-//! handshake.
+//! The record layer between nodes, which encrypts and authenticates everything sent after the handshake.
 //!
 //! ```text
 //!  0        4                20
-//!  | length | tag            | bytes of the stream ...
-//!  | u32 LE | AES-256-GMAC   |
+//!  | length | tag            | bytes of the stream, encrypted ...
+//!  | u32 LE | AES-256-GCM    |
 //! ```
 //!
 //! `length` counts the bytes after the tag, at most [`RECORD_BYTES_MAX`]. The tag covers those bytes. Its nonce is the
@@ -18,7 +17,7 @@
 
 use super::frame::{ROOM_BYTES, ROOM_BYTES_MIN};
 use bytes::{Buf, BytesMut};
-use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
+use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, Tag, UnboundKey};
 
 /// The size of a record's header, which holds its length and tag.
 pub const HEAD_BYTES: usize = 20;
@@ -31,6 +30,14 @@ const LENGTH_BYTES: usize = 4;
 /// The secret for one direction of one connection.
 pub type SealKey = [u8; 32];
 
+/// Whether the payloads of a connection's records are encrypted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Secrecy {
+    Encrypted,
+    /// The tag covers the payload as associated data. A node of release 0.8 knows only this form.
+    Readable,
+}
+
 /// The keys of a connection, as one end sees them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SealKeys {
@@ -38,6 +45,7 @@ pub struct SealKeys {
     pub out: SealKey,
     /// The key for incoming records.
     pub into: SealKey,
+    pub secrecy: Secrecy,
 }
 
 /// A record failed authentication. The connection must be closed.
@@ -69,37 +77,45 @@ impl Numbered {
     }
 }
 
-/// Computes the MACs of outgoing records.
-pub struct Sealer(Numbered);
+/// Builds outgoing records.
+pub struct Sealer {
+    numbered: Numbered,
+    secrecy: Secrecy,
+}
 
 impl Sealer {
-    pub fn new(key: &SealKey) -> Sealer {
-        Sealer(Numbered::new(key))
+    pub fn new(key: &SealKey, secrecy: Secrecy) -> Sealer {
+        Sealer { numbered: Numbered::new(key), secrecy }
     }
 
-    /// Returns the header of the next record. `bytes` must not exceed [`RECORD_BYTES_MAX`].
-    pub fn head(&mut self, bytes: &[u8]) -> [u8; HEAD_BYTES] {
-        let nonce = self.0.nonce();
-        let tag = self.0.key.seal_in_place_separate_tag(nonce, Aad::from(bytes), &mut []);
+    /// Returns the next record. `bytes` must not exceed [`RECORD_BYTES_MAX`].
+    pub fn seal(&mut self, bytes: &[u8]) -> Vec<u8> {
+        let mut record = [&[0; HEAD_BYTES][..], bytes].concat();
+        let (head, payload) = record.split_at_mut(HEAD_BYTES);
+        let nonce = self.numbered.nonce();
+        let tag = match self.secrecy {
+            Secrecy::Encrypted => self.numbered.key.seal_in_place_separate_tag(nonce, Aad::empty(), payload),
+            Secrecy::Readable => self.numbered.key.seal_in_place_separate_tag(nonce, Aad::from(bytes), &mut []),
+        };
         let tag = tag.expect("a record is far shorter than the cipher's limit");
-        let mut head = [0; HEAD_BYTES];
         head[..LENGTH_BYTES].copy_from_slice(&(bytes.len() as u32).to_le_bytes());
         head[LENGTH_BYTES..].copy_from_slice(tag.as_ref());
-        head
+        record
     }
 }
 
 /// Verifies incoming records and extracts their payloads.
 pub struct Opener {
     numbered: Numbered,
+    secrecy: Secrecy,
     /// Received bytes that have not been verified yet.
     pub buffer: BytesMut,
 }
 
 impl Opener {
     /// Creates the opener for a new connection. `buffer` holds the bytes that have already arrived.
-    pub fn new(key: &SealKey, buffer: BytesMut) -> Opener {
-        Opener { numbered: Numbered::new(key), buffer }
+    pub fn new(key: &SealKey, secrecy: Secrecy, buffer: BytesMut) -> Opener {
+        Opener { numbered: Numbered::new(key), secrecy, buffer }
     }
 
     /// The number of bytes still needed to complete the first record.
@@ -117,10 +133,20 @@ impl Opener {
         let mut opened = 0;
         while self.missing()? == 0 {
             let length = self.buffer.get_u32_le() as usize;
-            let mut tag = self.buffer.split_to(HEAD_BYTES - LENGTH_BYTES);
-            let bytes = self.buffer.split_to(length);
-            let nonce = self.numbered.nonce();
-            self.numbered.key.open_in_place(nonce, Aad::from(&bytes[..]), &mut tag).map_err(|_| Forged)?;
+            let mut tag = [0; HEAD_BYTES - LENGTH_BYTES];
+            self.buffer.copy_to_slice(&mut tag);
+            let mut bytes = self.buffer.split_to(length);
+            let (nonce, tag) = (self.numbered.nonce(), Tag::from(tag));
+            let key = &self.numbered.key;
+            let is_genuine = match self.secrecy {
+                Secrecy::Encrypted => key.open_in_place_separate_tag(nonce, Aad::empty(), tag, &mut bytes, 0..).is_ok(),
+                Secrecy::Readable => {
+                    key.open_in_place_separate_tag(nonce, Aad::from(&bytes[..]), tag, &mut [], 0..).is_ok()
+                }
+            };
+            if !is_genuine {
+                return Err(Forged);
+            }
             opened += length;
             // `out` is usually empty, in which case nothing is copied.
             if out.is_empty() { *out = bytes } else { out.extend_from_slice(&bytes) }
@@ -144,14 +170,13 @@ mod tests {
 
     const KEY: SealKey = [7; 32];
 
-    fn sealed(parts: &[Vec<u8>]) -> BytesMut {
-        let mut sealer = Sealer::new(&KEY);
-        let mut stream = BytesMut::new();
-        for part in parts {
-            stream.extend_from_slice(&sealer.head(part));
-            stream.extend_from_slice(part);
-        }
-        stream
+    fn sealed(parts: &[Vec<u8>], secrecy: Secrecy) -> BytesMut {
+        let mut sealer = Sealer::new(&KEY, secrecy);
+        parts.iter().flat_map(|part| sealer.seal(part)).collect()
+    }
+
+    fn secrecy() -> impl Strategy<Value = Secrecy> {
+        prop_oneof![Just(Secrecy::Encrypted), Just(Secrecy::Readable)]
     }
 
     fn parts() -> impl Strategy<Value = Vec<Vec<u8>>> {
@@ -160,9 +185,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_round_trip_however_the_stream_is_split(parts in parts(), steps in proptest::collection::vec(1usize..90, 1..20)) {
-            let (mut stream, mut out) = (sealed(&parts), BytesMut::new());
-            let mut opener = Opener::new(&KEY, BytesMut::new());
+        fn records_round_trip_however_the_stream_is_split(parts in parts(), secrecy in secrecy(), steps in proptest::collection::vec(1usize..90, 1..20)) {
+            let (mut stream, mut out) = (sealed(&parts, secrecy), BytesMut::new());
+            let mut opener = Opener::new(&KEY, secrecy, BytesMut::new());
             for step in steps.iter().cycle() {
                 if stream.is_empty() {
                     break;
@@ -175,33 +200,39 @@ mod tests {
         }
 
         #[test]
-        fn modified_record_is_never_opened(parts in parts(), at in any::<prop::sample::Index>(), flip in 1u8..) {
-            let mut stream = sealed(&parts);
+        fn modified_record_is_never_opened(parts in parts(), secrecy in secrecy(), at in any::<prop::sample::Index>(), flip in 1u8..) {
+            let mut stream = sealed(&parts, secrecy);
             let at = at.index(stream.len());
             stream[at] ^= flip;
-            let (mut out, mut opener) = (BytesMut::new(), Opener::new(&KEY, stream));
+            let (mut out, mut opener) = (BytesMut::new(), Opener::new(&KEY, secrecy, stream));
             // If the length was increased, the opener waits for more bytes before it can detect the change.
             prop_assert!(opener.open(&mut out).is_err() || !opener.buffer.is_empty());
             prop_assert!(parts.concat().starts_with(&out));
         }
 
         #[test]
-        fn random_bytes_are_never_opened(bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
+        fn random_bytes_are_never_opened(secrecy in secrecy(), bytes in proptest::collection::vec(any::<u8>(), 0..100)) {
             let mut out = BytesMut::new();
-            let _ = Opener::new(&KEY, BytesMut::from(&bytes[..])).open(&mut out);
+            let _ = Opener::new(&KEY, secrecy, BytesMut::from(&bytes[..])).open(&mut out);
             prop_assert!(out.is_empty());
         }
     }
 
     #[test]
+    fn only_a_readable_record_shows_its_payload() {
+        let shows = |secrecy| Sealer::new(&KEY, secrecy).seal(b"a card number").ends_with(b"a card number");
+        assert_eq!([Secrecy::Readable, Secrecy::Encrypted].map(shows), [true, false]);
+    }
+
+    #[test]
     fn small_records_share_one_allocation_while_in_use() {
-        let (mut sealer, mut opener) = (Sealer::new(&KEY), Opener::new(&KEY, BytesMut::new()));
+        let (mut sealer, mut opener) =
+            (Sealer::new(&KEY, Secrecy::Encrypted), Opener::new(&KEY, Secrecy::Encrypted, BytesMut::new()));
         let (mut in_use, mut room) = (Vec::new(), Vec::new());
         for _ in 0..3 {
             opener.make_room();
             room.push(opener.buffer.capacity());
-            opener.buffer.extend_from_slice(&sealer.head(b"one"));
-            opener.buffer.extend_from_slice(b"one");
+            opener.buffer.extend_from_slice(&sealer.seal(b"one"));
             let mut out = BytesMut::new();
             assert_eq!(opener.open(&mut out), Ok(3));
             in_use.push(out);
@@ -213,10 +244,11 @@ mod tests {
     #[test]
     fn replayed_or_dropped_record_is_detected() {
         let parts = [b"one".to_vec(), b"two".to_vec()];
-        let stream = sealed(&parts);
+        let stream = sealed(&parts, Secrecy::Encrypted);
         let (first, second) = stream.split_at(HEAD_BYTES + 3);
-        let opened =
-            |parts: &[&[u8]]| Opener::new(&KEY, BytesMut::from(&parts.concat()[..])).open(&mut BytesMut::new());
+        let opened = |parts: &[&[u8]]| {
+            Opener::new(&KEY, Secrecy::Encrypted, BytesMut::from(&parts.concat()[..])).open(&mut BytesMut::new())
+        };
         assert_eq!(opened(&[first, second]), Ok(6));
         assert_eq!(opened(&[first, first]), Err(Forged));
         assert_eq!(opened(&[second]), Err(Forged));

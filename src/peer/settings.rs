@@ -24,7 +24,7 @@ pub struct Identity {
     pub cluster_name: String,
     /// The cluster's secret; it never crosses the wire.
     pub secret: Vec<u8>,
-    /// The secret that is being replaced, which other nodes may still use.
+    /// The secret that is being replaced, which other nodes may still use. It is empty if they have none yet.
     pub previous_secret: Option<Vec<u8>>,
     /// This node.
     pub node_id: NodeId,
@@ -36,6 +36,14 @@ pub struct Identity {
     pub host: String,
     /// The bus port that this node announced at startup.
     pub cluster_port: u16,
+    /// Whether clients need a password on this node, or on another node of its cluster.
+    pub has_password: AtomicBool,
+}
+
+impl Identity {
+    pub(super) fn has_password(&self) -> bool {
+        self.has_password.load(Ordering::Relaxed)
+    }
 }
 
 #[cfg(test)]
@@ -51,6 +59,7 @@ impl Identity {
             start_number: 1,
             host: "127.0.0.1".into(),
             cluster_port: 0,
+            has_password: AtomicBool::new(false),
         }
     }
 }
@@ -142,6 +151,8 @@ pub struct PeerSettings {
     pub tls: Arc<Tls>,
     /// Whether to refuse nodes on other machines when there is no secret.
     pub protected_mode: AtomicBool,
+    /// The nodes that the member list names.
+    members: ArcSwap<BTreeSet<NodeId>>,
     /// The nodes that were removed from the cluster, and are refused permanently.
     removed: ArcSwap<BTreeSet<NodeId>>,
     /// The nodes whose removal an operator has forced.
@@ -173,6 +184,7 @@ impl PeerSettings {
             memory,
             tls,
             protected_mode,
+            members: ArcSwap::default(),
             removed,
             forced_out: Mutex::default(),
             witness,
@@ -181,6 +193,16 @@ impl PeerSettings {
             highest_level: AtomicU32::new(0),
             random,
         }
+    }
+
+    /// Sets the nodes that the member list names.
+    pub fn set_members(&self, nodes: BTreeSet<NodeId>) {
+        self.members.store(Arc::new(nodes));
+    }
+
+    /// Whether the member list names a node.
+    pub(super) fn is_member(&self, node: &NodeId) -> bool {
+        self.members.load().contains(node)
     }
 
     /// Sets the removed nodes, and closes their inbound connections.

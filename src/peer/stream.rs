@@ -1,17 +1,16 @@
 //! The read and write halves of a connection between nodes after its handshake: plain, [sealed](super::seal), or TLS.
 
 use super::frame::FrameReader;
-use super::seal::{HEAD_BYTES, Opener, RECORD_BYTES_MAX, SealKeys, Sealer};
+use super::seal::{Opener, RECORD_BYTES_MAX, SealKeys, Sealer};
 use crate::runtime::env::net::{OwnedReadHalf, OwnedWriteHalf};
 use crate::runtime::tls::stream::Stream;
 use bytes::BytesMut;
-use std::io::{self, IoSlice};
+use std::io;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// The read half of a connection between nodes.
 pub enum Reader {
     Plain(OwnedReadHalf),
-    /// Records with a MAC.
     Sealed(Box<(OwnedReadHalf, Opener)>),
     Tls(tokio::io::ReadHalf<Stream>),
 }
@@ -19,7 +18,6 @@ pub enum Reader {
 /// The write half of a connection between nodes.
 pub enum Writer {
     Plain(OwnedWriteHalf),
-    /// Records with a MAC.
     Sealed(Box<(OwnedWriteHalf, Sealer)>),
     Tls(tokio::io::WriteHalf<Stream>),
 }
@@ -34,8 +32,9 @@ pub fn split(stream: Stream, keys: Option<SealKeys>, buffer: &mut BytesMut) -> (
         }
         (Stream::Plain(stream), Some(keys)) => {
             let (read, write) = stream.into_split();
-            let opener = Opener::new(&keys.into, std::mem::take(buffer));
-            (Reader::Sealed(Box::new((read, opener))), Writer::Sealed(Box::new((write, Sealer::new(&keys.out)))))
+            let opener = Opener::new(&keys.into, keys.secrecy, std::mem::take(buffer));
+            let sealer = Sealer::new(&keys.out, keys.secrecy);
+            (Reader::Sealed(Box::new((read, opener))), Writer::Sealed(Box::new((write, sealer))))
         }
         (stream, _) => {
             let (read, write) = tokio::io::split(stream);
@@ -81,23 +80,10 @@ impl Writer {
             Writer::Sealed(sealed) => {
                 let (write, sealer) = &mut **sealed;
                 for record in bytes.chunks(RECORD_BYTES_MAX) {
-                    write_record(write, &sealer.head(record), record).await?;
+                    write.write_all(&sealer.seal(record)).await?;
                 }
                 Ok(())
             }
         }
     }
-}
-
-/// Writes a record with its header, in one system call if possible.
-async fn write_record(write: &mut OwnedWriteHalf, head: &[u8; HEAD_BYTES], record: &[u8]) -> io::Result<()> {
-    let mut parts = [IoSlice::new(head), IoSlice::new(record)];
-    let mut left = &mut parts[..];
-    while !left.is_empty() {
-        match write.write_vectored(left).await? {
-            0 => return Err(io::ErrorKind::WriteZero.into()),
-            written => IoSlice::advance_slices(&mut left, written),
-        }
-    }
-    Ok(())
 }

@@ -18,7 +18,6 @@ use super::http::{self, Origin, Response, plain};
 use super::is_refused;
 use crate::command::acl::users::Users;
 use crate::command::observe::metrics;
-use crate::command::observe::metrics::Format;
 use crate::command::{Server, table};
 use crate::config::Config;
 use crate::coordinator::Coordinator;
@@ -32,14 +31,14 @@ use crate::session::user::Rules;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hyper::body::Incoming;
-use hyper::header::{ACCEPT, AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue, WWW_AUTHENTICATE};
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -65,9 +64,10 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// How much input is discarded after a response. Closing a socket with unread input would discard the response.
 const IGNORED_BYTES_MAX: u64 = 8 << 20;
 
-/// Serves this socket until the future is dropped, which closes every connection.
-pub async fn serve(listener: TcpListener, server: Arc<Server>) {
-    let (permits, console) = (Arc::new(Semaphore::new(CONNECTIONS_MAX)), Arc::new(Console::new(server.clone())));
+/// Serves this socket until the future is dropped, which closes every connection. `client_addresses` are those of `bind`.
+pub async fn serve(listener: TcpListener, server: Arc<Server>, client_addresses: Vec<IpAddr>) {
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let console = Arc::new(Console::new(server.clone(), client_addresses));
     let mut connections = JoinSet::new();
     while let Ok(permit) = permits.clone().acquire_owned().await {
         let accepted = loop {
@@ -134,12 +134,7 @@ async fn respond(request: Request<Incoming>, origin: Origin, server: &Arc<Server
         "/metrics" | "/healthz" | "/readyz" if ![Method::GET, Method::HEAD].contains(request.method()) => {
             http::wrong_method("GET, HEAD")
         }
-        "/metrics" => {
-            let mut accepted = request.headers().get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok());
-            let takes_openmetrics = accepted.any(|value| value.contains("application/openmetrics-text"));
-            let format = if takes_openmetrics { Format::OpenMetrics } else { Format::Text };
-            http::response(StatusCode::OK, format.content_type(), metrics::render(server, format))
-        }
+        "/metrics" => http::response(StatusCode::OK, metrics::CONTENT_TYPE, metrics::text(server)),
         "/healthz" => plain(StatusCode::OK, "ok"),
         "/readyz" => match unready(server, &config) {
             None => plain(StatusCode::OK, "ready"),
@@ -152,8 +147,8 @@ async fn respond(request: Request<Incoming>, origin: Origin, server: &Arc<Server
 /// The refusal of a request that protected mode or `metrics-auth` forbids.
 fn guard(path: &str, headers: &HeaderMap, from: SocketAddr, config: &Config, users: &Users) -> Option<Response> {
     if is_refused(users, config, from) {
-        let remedy = "protected mode: without requirepass, only requests from this machine are served; set requirepass, or set \
-             protected-mode no";
+        let remedy = "protected mode: without requirepass, only requests from this machine are served; set \
+                      requirepass; protected-mode no also lets anyone run commands at the addresses in bind";
         return Some(plain(StatusCode::FORBIDDEN, remedy));
     }
     let may_ask = |(name, password): (Vec<u8>, Vec<u8>)| {

@@ -7,6 +7,10 @@
 //! The request is written to one end of a socket pair, and the other end is served like any client's connection. The
 //! console therefore has no path of its own around ACLs, memory budgets, `CLIENT PAUSE` or `maxclients`.
 //!
+//! # Other machines
+//! An operator sets `admin-bind` for a scraper, and does not expect it to open the data. Without a password, the console
+//! therefore runs commands for another machine only at an address on which clients are served too.
+//!
 //! # Other websites
 //! Two checks keep other websites from using the operator's browser to reach the node, whether or not a password is set.
 //! - **DNS rebinding:** a website can point its own name at this node, and the browser then treats the node as part of
@@ -95,12 +99,14 @@ const FILES: &[(&str, &str)] = embedded![
 /// The console of one listener.
 pub struct Console {
     server: Arc<Server>,
+    /// The addresses of `bind`.
+    client_addresses: Vec<IpAddr>,
     running: Semaphore,
 }
 
 impl Console {
-    pub fn new(server: Arc<Server>) -> Console {
-        Console { server, running: Semaphore::new(RUNNING_MAX) }
+    pub fn new(server: Arc<Server>, client_addresses: Vec<IpAddr>) -> Console {
+        Console { server, client_addresses, running: Semaphore::new(RUNNING_MAX) }
     }
 
     /// Serves a request that protected mode has allowed.
@@ -138,11 +144,25 @@ impl Console {
         if let Err(why) = check_same_origin(request.headers()) {
             return plain(StatusCode::FORBIDDEN, why);
         }
+        if self.server.users.default().rules().needs_no_password()
+            && !may_reach_clients_port(origin, &self.client_addresses)
+        {
+            let why = "without a password, the console runs commands for other machines only at an address in bind; \
+                       nothing was run; set requirepass";
+            return plain(StatusCode::FORBIDDEN, why);
+        }
         let Ok(_running) = self.running.try_acquire() else {
             return plain(StatusCode::SERVICE_UNAVAILABLE, "the console is busy; nothing was run; retry in a moment");
         };
         run_as_client(&self.server, request.into_body(), origin).await
     }
+}
+
+/// Whether a request comes from this machine, or has arrived at one of the addresses on which clients are served.
+fn may_reach_clients_port(origin: Origin, client_addresses: &[IpAddr]) -> bool {
+    let local = origin.local.ip().to_canonical();
+    let covers = |bound: &IpAddr| *bound == local || (bound.is_unspecified() && bound.is_ipv4() == local.is_ipv4());
+    net::is_loopback(origin.from.ip()) || client_addresses.iter().any(covers)
 }
 
 fn media_type(name: &str) -> &'static str {
@@ -191,7 +211,6 @@ fn check_same_origin(headers: &HeaderMap) -> Result<(), &'static str> {
 
 /// Runs the commands in `body`, which must end with `QUIT`, and responds with all replies.
 async fn run_as_client(server: &Arc<Server>, body: Incoming, origin: Origin) -> Response {
-    // The configured users take effect only once the node has found its cluster.
     if let Some(why) = http::not_serving(server) {
         return plain(StatusCode::SERVICE_UNAVAILABLE, &format!("{why}; nothing was run"));
     }
@@ -262,6 +281,17 @@ mod tests {
             assert!(!accepts(host), "{host}");
         }
         assert!(check_request(&HeaderMap::new(), false, &config, "").is_err());
+    }
+
+    #[test]
+    fn another_machine_needs_an_address_in_bind() {
+        let may_reach = |from: &str, bind: &str| {
+            let origin = Origin { from: from.parse().unwrap(), local: "10.0.0.1:9121".parse().unwrap(), is_tls: false };
+            may_reach_clients_port(origin, &[bind.parse().unwrap()])
+        };
+        assert!(may_reach("127.0.0.1:1", "127.0.0.1"));
+        let binds = ["10.0.0.1", "0.0.0.0", "127.0.0.1", "10.1.0.1", "::"];
+        assert_eq!(binds.map(|bind| may_reach("10.0.0.2:1", bind)), [true, true, false, false, false]);
     }
 
     #[test]

@@ -16,7 +16,7 @@ pub struct UnixSocket {
 }
 
 impl UnixSocket {
-    /// Listens at a path. A `mode` of 0 leaves the permissions to the umask.
+    /// Listens at a path. A `mode` of 0 leaves the permissions to the umask, which admits only the server's user.
     pub fn listen(path: &str, mode: u32, backlog: u32) -> io::Result<UnixSocket> {
         let address = SockAddr::unix(path)?;
         let is_socket = fs::symlink_metadata(path).is_ok_and(|file| file.file_type().is_socket());

@@ -78,13 +78,20 @@ fn channels(name: &str, arguments: &[Bytes]) -> (std::ops::Range<usize>, bool) {
     }
 }
 
-/// Returns an error if `SORT` uses `BY` or `GET` without permission to read all keys. These options read keys that the
-/// arguments do not name.
+/// The commands with which backups and migrations list every key. A list with only some keys would pass for all of them.
+const COMPLETE_LISTS: [&str; 2] = ["dyn.scan", "dyn.changes"];
+
+/// Returns an error if a request reads keys that its arguments do not name, without permission to read all keys. That
+/// applies to the [`COMPLETE_LISTS`], and to `SORT` with `BY` or `GET`.
 pub fn refused_patterns(rules: &Rules, entry: &Entry, arguments: &[Bytes]) -> Option<Reply> {
-    entry.command.further_keys?;
     let reading = KeyAccess { reads: true, writes: false };
     let allows =
         |selector: &Selector| selector.allows_all_keys(reading) && check_selector(selector, entry, arguments).is_ok();
+    if entry.command.group == Group::Dynamis && COMPLETE_LISTS.contains(&&entry.name[..]) {
+        let refusal = || format!("NOPERM '{}' lists every key, so its user needs the rule %R~* or ~*", entry.name);
+        return (!rules.selectors.iter().any(allows)).then(|| Reply::error(refusal()));
+    }
+    entry.command.further_keys?;
     let option = |name: &'static str, wants: fn(&[u8]) -> bool| {
         sort::arguments_of(name, arguments).any(|argument| wants(argument)).then_some(name)
     };

@@ -4,22 +4,19 @@
 //! therefore applies only what the operator has edited: it records the users that it last read, and compares the
 //! configuration with that record. A user that was not edited keeps any rules set by `ACL SETUSER` since then.
 //!
-//! A failed template leaves an empty or truncated file, which looks like an edit. The node refuses to start if such a
-//! file would remove passwords from the cluster.
-//!
-//! An edited `requirepass` is applied in the same way, once `ACL SETUSER` has made the default user cluster-wide. A node
-//! that restarts with its old configuration, or that is new to the cluster, must not bring back an old password.
+//! A failed template can leave a truncated file, which looks like an edit. The node refuses to start if such a file
+//! would remove the default user's password from the cluster.
 
-use super::file;
 use super::rules::{self, ParseOptions, Unknown};
-use super::users::{self, PREFIX};
+use super::users::{self, PREFIX, Provisional};
+use super::{file, password};
 use crate::command::Server;
 use crate::config::Config;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::gossip::registers::Registers;
 use crate::membership::NotDone;
 use crate::runtime::env::spawn_blocking;
-use crate::session::user::{DEFAULT_USER, Rules, hash};
+use crate::session::user::{DEFAULT_USER, Rules};
 use crate::storage::data_dir::checksummed_file;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -49,13 +46,44 @@ pub fn check(line: &str) -> Result<(), String> {
     rules::read_configured(&rules, users::manner(&Config::default())).map(drop).map_err(|why| why.to_string())
 }
 
+/// Puts the configured users in force on this node, as [`apply`] will later do on all nodes. Call it before any port
+/// opens.
+pub async fn anticipate(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) {
+    let last_read =
+        if is_new_to_cluster || users.is_empty() { None } else { last_read(&server.config.load_full()).await };
+    let before = last_read.as_deref().unwrap_or(users);
+    let (added, edited): (Vec<_>, Vec<_>) = users.iter().cloned().partition(|user| before.contains(user));
+    // The default user keeps its password until `apply` has checked that its line was removed on purpose.
+    let is_removed = |name: &&String| *name != DEFAULT_USER && users.iter().all(|(kept, _)| kept != *name);
+    let removed = before.iter().map(|(name, _)| name).filter(is_removed).map(|name| (name.clone(), None));
+    let edited = edited.into_iter().map(|(name, rules)| (name, Some(rules))).chain(removed).collect();
+    server.users.set_provisional(Some(Provisional { added, edited }));
+    refresh(server);
+}
+
+/// Replaces the provisional users with those of the cluster.
+pub fn settle(server: &Server) {
+    // The users stay provisional for this last change, so that it ends the logins which the cluster would refuse.
+    server.users.set_provisional(Some(Provisional::default()));
+    refresh(server);
+    server.users.set_provisional(None);
+}
+
+fn refresh(server: &Server) {
+    server.users.follow(&server.coordinator.registers.get(), &server.config.load(), &server.clients);
+}
+
 /// Applies the changes made to the configured users since this node last read them, and adds the users that the cluster
 /// has never had. A node that is new to the cluster only adds users. An error says why the node cannot start.
 pub async fn apply(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) -> Result<(), String> {
+    password::check_present(&server.config.load(), users, &server.coordinator.registers.get(), None)?;
     apply_users(server, users, is_new_to_cluster).await?;
     // As in Redis, a configured default user overrides `requirepass`.
     if users.iter().all(|(name, _)| name != DEFAULT_USER) {
-        apply_requirepass(server, is_new_to_cluster).await;
+        password::apply_edit(server, is_new_to_cluster).await;
+    }
+    if let Err(why) = password::announce(server).await {
+        tracing::error!("{why}; will retry");
     }
     Ok(())
 }
@@ -63,14 +91,14 @@ pub async fn apply(server: &Server, users: &[(String, Rules)], is_new_to_cluster
 async fn apply_users(server: &Server, users: &[(String, Rules)], is_new_to_cluster: bool) -> Result<(), String> {
     let config = server.config.load_full();
     // Starting one node without the setting must not delete the users of the whole cluster.
-    if config.aclfile.is_empty() && users.is_empty() {
+    if users.is_empty() {
         return Ok(());
     }
     let last_read = if is_new_to_cluster { None } else { last_read(&config).await };
     let before = last_read.as_deref().unwrap_or(users);
     let shared = &server.coordinator.registers;
     if check_removals(&shared.get(), &config, before, users).is_err() {
-        // The operator may have removed these users on purpose while this node was down.
+        // The operator may have removed the password on purpose while this node was down.
         let _ = timeout(CATCH_UP, shared.caught_up()).await;
         check_removals(&shared.get(), &config, before, users)?;
     }
@@ -85,6 +113,12 @@ async fn apply_users(server: &Server, users: &[(String, Rules)], is_new_to_clust
         Ok(()) => {}
         Err(NotDone::NotEverywhere(why)) => {
             tracing::info!("the configured users have not reached every node yet: {why}")
+        }
+        Err(NotDone::NothingChanged(why)) if closes_default(&shared.get(), &config, users) => {
+            return Err(format!(
+                "could not apply the configured users, so clients would need no password: {why}; correct the cause and \
+                 start this node again"
+            ));
         }
         Err(NotDone::NothingChanged(why)) => {
             tracing::error!(
@@ -108,23 +142,27 @@ async fn apply_users(server: &Server, users: &[(String, Rules)], is_new_to_clust
     Ok(())
 }
 
-/// Whether the cluster shares a user that has a password, or a default user that is switched off.
-fn is_protected(registers: &Registers, config: &Config, name: &str) -> bool {
-    let shared = registers.get(&format!("{PREFIX}{name}")).and_then(|_| users::rules_of(registers, config, name));
-    shared.is_some_and(|rules| !rules.passwords.is_empty() || (name == DEFAULT_USER && !rules.needs_no_password()))
+/// Whether the cluster shares a default user that has a password or is switched off.
+fn is_default_protected(registers: &Registers, config: &Config) -> bool {
+    users::is_default_shared(registers)
+        && users::rules_of(registers, config, DEFAULT_USER).is_some_and(|rules| !rules.needs_no_password())
 }
 
-/// Refuses an emptied file that would delete a password, and any omission that would open the default user.
+/// Whether the default user needs no password until the configured users are applied, and needs one afterwards.
+fn closes_default(registers: &Registers, config: &Config, configured: &[(String, Rules)]) -> bool {
+    password::is_expected(config, configured, registers) && !password::is_expected(config, &[], registers)
+}
+
+/// Refuses an omission that would open the default user.
 fn check_removals(
     registers: &Registers,
     config: &Config,
     before: &[(String, Rules)],
     now: &[(String, Rules)],
 ) -> Result<(), String> {
-    let removed = before.iter().map(|(name, _)| name).filter(|name| now.iter().all(|(kept, _)| kept != *name));
-    let suspect = removed.filter(|name| now.is_empty() || (*name == DEFAULT_USER && config.requirepass.is_empty()));
-    let lost: Vec<&String> = suspect.filter(|name| is_protected(registers, config, name)).collect();
-    if lost.is_empty() {
+    let defines_default = |users: &[(String, Rules)]| users.iter().any(|(name, _)| name == DEFAULT_USER);
+    let is_omitted = defines_default(before) && !defines_default(now) && config.requirepass.is_empty();
+    if !is_omitted || !is_default_protected(registers, config) {
         return Ok(());
     }
     let source = match config.aclfile.as_str() {
@@ -132,9 +170,9 @@ fn check_removals(
         path => format!("aclfile ({path})"),
     };
     Err(format!(
-        "{source} no longer defines the users {lost:?}, so this start would remove their passwords on every node; no \
-         user was changed; restore their lines; to remove them on purpose, first run ACL DELUSER on a running node, or \
-         ACL SETUSER default on nopass for the default user"
+        "{source} no longer defines the user default, so this start would remove its password on every node; no user \
+         was changed; restore its line; to remove the password on purpose, first run ACL SETUSER default on nopass on a \
+         running node"
     ))
 }
 
@@ -160,7 +198,7 @@ fn update(
     }
     for name in removed.into_keys() {
         // Other nodes may have no `requirepass` to fall back on, so they get this node's.
-        let stays_shared = name == DEFAULT_USER && is_protected(registers, config, name);
+        let stays_shared = name == DEFAULT_USER && is_default_protected(registers, config);
         let text = stays_shared.then(|| rules::describe(&users::default_rules(config)));
         registers.set(&format!("{PREFIX}{name}"), text, now_ms, by);
         edited.push(name.clone());
@@ -173,7 +211,7 @@ async fn last_read(config: &Config) -> Option<Vec<(String, Rules)>> {
     let dir = config.dir.clone();
     let saved = spawn_blocking(move || checksummed_file::read(&dir, LAST_READ_FILE)).await.ok()?;
     let manner = ParseOptions { all_channels: false, unknown: Unknown::Kept };
-    let parse = |bytes: Vec<u8>| file::parse(&bytes, LAST_READ_FILE, manner);
+    let parse = |bytes: Vec<u8>| file::parse(&String::from_utf8_lossy(&bytes), LAST_READ_FILE, manner);
     let parsed = saved.map_err(|error| error.to_string()).and_then(|saved| saved.map(parse).transpose());
     parsed.unwrap_or_else(|error| {
         tracing::error!(%error, "cannot tell which configured users were edited, so no edits are applied; run ACL LOAD");
@@ -189,58 +227,4 @@ pub async fn record(config: &Config, users: &[(String, Rules)]) {
     {
         tracing::warn!(%error, "could not record which users were read; the next start may apply the same edits again; check this node's disk");
     }
-}
-
-/// The file in the data directory that holds the hash of the password that this node last read.
-const LAST_PASSWORD_FILE: &str = "password-read";
-
-/// Gives the default user the configured password if it has changed since this node's last start.
-async fn apply_requirepass(server: &Server, is_new_to_cluster: bool) {
-    let config = server.config.load_full();
-    let (dir, password) = (config.dir.clone(), config.requirepass.as_bytes());
-    let saved = spawn_blocking(move || checksummed_file::read(&dir, LAST_PASSWORD_FILE).ok().flatten()).await;
-    let (last_read, current) = (saved.ok().flatten(), hash(password));
-    if last_read.as_deref() != Some(&current[..]) {
-        // Starting one node without a password must not open the whole cluster.
-        if let Some(old) = last_read.filter(|_| !is_new_to_cluster && !password.is_empty())
-            && let Err(NotDone::NothingChanged(why)) = replace_password(server, &config, &old).await
-        {
-            return tracing::error!(
-                "could not apply the new requirepass, so the old password remains valid: {why}; correct the cause and \
-                 restart this node"
-            );
-        }
-        let dir = config.dir.clone();
-        if let Ok(Err(error)) =
-            spawn_blocking(move || checksummed_file::write(&dir, LAST_PASSWORD_FILE, &current)).await
-        {
-            tracing::warn!(%error, "could not record which password was read; the next start may misjudge whether it has changed; check this node's disk");
-        }
-    }
-    let rules = users::rules_of(&server.coordinator.registers.get(), &config, DEFAULT_USER);
-    if !password.is_empty() && rules.is_some_and(|rules| !rules.passwords.contains(&current)) {
-        tracing::warn!(
-            "requirepass has no effect, because it is not a password of the cluster's default user; correct the \
-             setting, or change the cluster's password with CONFIG SET requirepass"
-        );
-    }
-}
-
-async fn replace_password(server: &Server, config: &Config, old_hash: &[u8]) -> Result<(), NotDone> {
-    let new_hash = hash(config.requirepass.as_bytes());
-    let edit = |registers: &Registers| {
-        let Some(before) = users::rules_of(registers, config, DEFAULT_USER) else { return Vec::new() };
-        let mut after = before.clone();
-        if before.passwords.contains(&new_hash) {
-            after.passwords.retain(|known| known[..] != *old_hash);
-        } else {
-            (after.any_password, after.passwords) = (false, vec![new_hash]);
-        }
-        if after == before {
-            return Vec::new();
-        }
-        tracing::info!("requirepass has changed; replacing the default user's password on all nodes");
-        vec![(DEFAULT_USER.to_owned(), Some(rules::describe(&after)))]
-    };
-    server.coordinator.registers.edit(PREFIX, server.coordinator.now_ms(), edit).await
 }

@@ -4,10 +4,11 @@
 //! passwords. Saving is atomic: the file is either replaced completely or left unchanged.
 
 use super::rules::{self, ParseOptions};
+use crate::config::text;
 use crate::session::user::Rules;
 use crate::util::config_lines;
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
@@ -24,27 +25,26 @@ pub fn lines(users: &[(String, Rules)]) -> String {
     users.iter().map(|(name, rules)| line(name, rules) + "\n").collect()
 }
 
-/// Reads and parses an ACL file.
+/// Reads and parses an ACL file. One without users is refused, because that is what a failed template leaves.
 pub fn read(path: &Path, manner: ParseOptions) -> Result<Vec<(String, Rules)>, String> {
-    let unreadable = |why: io::Error| format!("Error loading ACLs, opening file '{}': {why}", path.display());
-    let mut text = Vec::new();
-    let length = fs::File::open(path).map_err(unreadable)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut text);
-    if length.map_err(unreadable)? as u64 > FILE_BYTES_MAX {
-        return Err(format!("'{}' is longer than {FILE_BYTES_MAX} bytes", path.display()));
+    let source = path.display().to_string();
+    let contents = text::read_at_most(path, FILE_BYTES_MAX)
+        .map_err(|why| format!("Error loading ACLs, opening file '{source}': {why}"))?;
+    let users = parse(&contents, &source, manner)?;
+    if users.is_empty() {
+        return Err(format!(
+            "'{source}' defines no user; no user was changed; restore its lines, or remove the setting aclfile"
+        ));
     }
-    parse(&text, &path.display().to_string(), manner)
+    Ok(users)
 }
 
 /// Parses the text of an ACL file. `source` names its origin in error messages.
-pub fn parse(
-    text: &(impl AsRef<[u8]> + ?Sized),
-    source: &str,
-    manner: ParseOptions,
-) -> Result<Vec<(String, Rules)>, String> {
+pub fn parse(contents: &str, source: &str, manner: ParseOptions) -> Result<Vec<(String, Rules)>, String> {
     let (mut users, mut errors): (Vec<(String, Rules)>, Vec<String>) = Default::default();
-    for (number, line) in config_lines::split(text.as_ref()) {
-        let not_text = "the line is not UTF-8; change it, or give its password as a hash, as ACL LIST does";
-        let words: Vec<&str> = match line.and_then(|line| str::from_utf8(line).or(Err(not_text))) {
+    for (number, line) in config_lines::split(contents.as_bytes()) {
+        let line = line.map(String::from_utf8_lossy).and_then(|line| text::check_decoded(&line).map(|()| line));
+        let words: Vec<&str> = match &line {
             Ok(line) => line.split_ascii_whitespace().collect(),
             Err(why) => {
                 errors.push(format!("{source}:{number}: {why}."));
@@ -105,6 +105,20 @@ mod tests {
         assert_eq!(read(&path, MANNER).unwrap(), users);
         assert!(!fs::read_to_string(&path).unwrap().contains(">alice"));
         assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1);
+    }
+
+    #[test]
+    fn a_file_needs_a_user_and_only_its_comments_may_be_undecodable() {
+        let read_bytes = |bytes: &[u8]| {
+            let file = tempfile::NamedTempFile::new().unwrap();
+            fs::write(&file, bytes).unwrap();
+            read(file.path(), MANNER)
+        };
+        assert_eq!(read_bytes(b"\xef\xbb\xbf# caf\xe9\r\nuser a on\r\n").unwrap().len(), 1);
+        assert!(read_bytes(b"user a on >caf\xe9\n").unwrap_err().contains(":1: a value is not UTF-8"));
+        for empty in [&b""[..], b"\n# no users\n"] {
+            assert!(read_bytes(empty).unwrap_err().contains("defines no user"));
+        }
     }
 
     #[test]

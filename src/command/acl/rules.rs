@@ -204,14 +204,9 @@ fn remove_password(rules: &mut Rules, hash: &PasswordHash) -> Result<(), RuleErr
 }
 
 fn parse_hash(text: &[u8]) -> Result<PasswordHash, RuleError> {
-    let digit = |byte: u8| match byte {
-        b'0'..=b'9' => Some(byte - b'0'),
-        b'a'..=b'f' => Some(byte - b'a' + 10),
-        _ => None,
-    };
-    let byte = |pair: &[u8]| Some(digit(pair[0])? << 4 | digit(pair[1])?);
-    let bytes: Option<Vec<u8>> = if text.len() == 64 { text.chunks(2).map(byte).collect() } else { None };
-    bytes.and_then(|bytes| bytes.try_into().ok()).ok_or(RuleError::BadHash)
+    let mut hash = PasswordHash::default();
+    let is_valid = hex::decode_to_slice(text, &mut hash).is_ok() && !text.iter().any(u8::is_ascii_uppercase);
+    if is_valid { Ok(hash) } else { Err(RuleError::BadHash) }
 }
 
 fn apply_to_selector(selector: &mut Selector, word: &str, manner: ParseOptions) -> Result<(), RuleError> {
@@ -343,7 +338,7 @@ fn set(selector: &mut Selector, entry: &'static Entry, allows: bool) {
 pub fn describe(rules: &Rules) -> String {
     let mut text = flags(rules).join(" ");
     for password in &rules.passwords {
-        let _ = write!(text, " #{}", hex(password));
+        let _ = write!(text, " #{}", hex::encode(password));
     }
     for (at, selector) in rules.selectors.iter().enumerate() {
         let (keys, channels) = (describe_keys(selector), describe_channels(selector));
@@ -357,11 +352,6 @@ pub fn describe(rules: &Rules) -> String {
         };
     }
     text
-}
-
-/// Formats a hash as 64 hexadecimal digits.
-pub fn hex(hash: &PasswordHash) -> String {
-    hash.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// A user's flags, such as `on` and `nopass`.

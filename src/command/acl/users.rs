@@ -6,6 +6,8 @@
 //! - A user keeps the same [`User`] for as long as it exists, so rule changes apply immediately to authenticated
 //!   clients. As in Redis, a client is disconnected if its user is deleted, or if it subscribes to a channel that its
 //!   user may no longer access.
+//! - Until a node knows its cluster's users, it has [`Provisional`] ones. A client must not keep a login that the
+//!   cluster would have refused, so a user that loses a password or `nopass` in that time also loses its clients.
 
 use super::log::AclLog;
 use super::rules::{self, ParseOptions, Unknown};
@@ -17,16 +19,34 @@ use crate::session::subscriptions::{KINDS, Kind};
 use crate::session::user::{DEFAULT_USER, Rules, Selector, User, hash};
 use parking_lot::{Mutex, RwLock};
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 /// The name prefix of the registers that hold users.
 pub const PREFIX: &str = "user:";
+
+/// The register that is set while some node has a `requirepass`. See [`super::password`].
+pub const PASSWORD_REGISTER: &str = "password-required";
+
+/// What the configuration will change about the cluster's users, once this node has found its cluster.
+#[derive(Debug, Default)]
+pub struct Provisional {
+    /// The users that apply unless the cluster has known them.
+    pub added: Vec<(String, Rules)>,
+    /// The users that the operator has edited or removed.
+    pub edited: Vec<(String, Option<Rules>)>,
+}
+
+/// A callback that learns whether clients need a password, on this node or on another one.
+pub type Watcher = Box<dyn Fn(bool) + Send + Sync>;
 
 /// All users, and the log of recent denials.
 pub struct Users {
     default: Arc<User>,
     /// All users, including the default user.
     all: RwLock<BTreeMap<String, Arc<User>>>,
+    /// `None` once the cluster's users are in force.
+    provisional: Mutex<Option<Provisional>>,
+    watcher: OnceLock<Watcher>,
     /// The recent denials.
     pub log: Mutex<AclLog>,
 }
@@ -52,6 +72,16 @@ pub fn rules_of(registers: &Registers, config: &Config, name: &str) -> Option<Ru
     known.or_else(|| (name == DEFAULT_USER).then(|| default_rules(config)))
 }
 
+/// Whether the default user is the same on all nodes, so that `requirepass` does not decide its password.
+pub fn is_default_shared(registers: &Registers) -> bool {
+    registers.get(&format!("{PREFIX}{DEFAULT_USER}")).is_some()
+}
+
+/// Whether the `requirepass` of some node is in force.
+pub fn is_password_announced(registers: &Registers) -> bool {
+    registers.get(PASSWORD_REGISTER).is_some() && !is_default_shared(registers)
+}
+
 /// Parses the rules in a register. If they are invalid, the user gets no permissions.
 fn read(name: &str, text: &str) -> Rules {
     let manner = ParseOptions { all_channels: false, unknown: Unknown::Kept };
@@ -68,7 +98,22 @@ impl Users {
     pub fn new(config: &Config) -> Users {
         let default = Arc::new(User::new(DEFAULT_USER, default_rules(config)));
         let all = RwLock::new(BTreeMap::from([(DEFAULT_USER.to_owned(), default.clone())]));
-        Users { default, all, log: Mutex::default() }
+        Users { default, all, provisional: Mutex::default(), watcher: OnceLock::new(), log: Mutex::default() }
+    }
+
+    /// Has every later [`Users::follow`] call `watcher`. There is only one.
+    pub fn watch(&self, watcher: Watcher) {
+        assert!(self.watcher.set(watcher).is_ok(), "the users already have a watcher");
+    }
+
+    /// Makes the users provisional, or final with `None`. The next [`Users::follow`] applies that.
+    pub fn set_provisional(&self, provisional: Option<Provisional>) {
+        *self.provisional.lock() = provisional;
+    }
+
+    /// Whether this node does not know its cluster's users yet.
+    pub fn are_provisional(&self) -> bool {
+        self.provisional.lock().is_some()
     }
 
     /// The user that new connections start as.
@@ -102,9 +147,11 @@ impl Users {
 
     /// Updates the users to match the registers.
     pub fn follow(&self, registers: &Registers, config: &Config, clients: &Clients) {
-        let mut wanted: BTreeMap<String, Rules> =
-            registers.with_prefix(PREFIX).map(|(name, text)| (name.to_owned(), read(name, text))).collect();
-        wanted.entry(DEFAULT_USER.to_owned()).or_insert_with(|| default_rules(config));
+        let provisional = self.provisional.lock();
+        let wanted = wanted(registers, config, provisional.as_ref());
+        if let Some(watcher) = self.watcher.get() {
+            watcher(!wanted[DEFAULT_USER].needs_no_password() || is_password_announced(registers));
+        }
         let mut all = self.all.write();
         let names: Vec<String> = all.keys().filter(|name| !wanted.contains_key(*name)).cloned().collect();
         let gone: Vec<Arc<User>> = names.iter().filter_map(|name| all.remove(name)).collect();
@@ -113,11 +160,43 @@ impl Users {
         }
         for (name, rules) in wanted {
             match all.get(&name) {
+                Some(user) if provisional.is_some() && revokes_login(&user.rules(), &rules) => {
+                    user.set_rules(rules);
+                    // The names are compared, because a client that is just being admitted has a placeholder user.
+                    let connected = clients.all();
+                    connected.iter().filter(|client| client.user.load().name == name).for_each(|client| client.kill());
+                }
                 Some(user) => change(user, rules, clients),
                 None => drop(all.insert(name.clone(), Arc::new(User::new(&name, rules)))),
             }
         }
     }
+}
+
+/// The rules of all users, including the default user.
+fn wanted(registers: &Registers, config: &Config, provisional: Option<&Provisional>) -> BTreeMap<String, Rules> {
+    let mut wanted: BTreeMap<String, Rules> =
+        registers.with_prefix(PREFIX).map(|(name, text)| (name.to_owned(), read(name, text))).collect();
+    let mut default = default_rules(config);
+    if let Some(Provisional { added, edited }) = provisional {
+        wanted.extend(added.iter().filter(|(name, _)| !registers.is_known(&format!("{PREFIX}{name}"))).cloned());
+        for (name, rules) in edited {
+            match rules {
+                Some(rules) => wanted.insert(name.clone(), rules.clone()),
+                None => wanted.remove(name),
+            };
+        }
+        // A node that lacks the password of the other nodes is about to refuse to serve.
+        default.any_password &= !is_password_announced(registers);
+    }
+    wanted.entry(DEFAULT_USER.to_owned()).or_insert(default);
+    wanted
+}
+
+/// Whether `after` refuses a login that `before` accepts.
+fn revokes_login(before: &Rules, after: &Rules) -> bool {
+    let keeps_passwords = !before.any_password && before.passwords.iter().all(|kept| after.passwords.contains(kept));
+    before.enabled && !(after.enabled && (after.any_password || keeps_passwords))
 }
 
 /// Disconnects all clients that are authenticated as `user`.
@@ -180,6 +259,26 @@ mod tests {
         users.follow(&registers(&[("default", Some("on nopass resetchannels -@all +get"))]), &config, &clients);
         assert!(users.default().rules().needs_no_password() && !users.default().is_unlimited());
         assert!(users.log_in(b"nobody", b"").is_none());
+    }
+
+    #[test]
+    fn only_a_provisional_user_loses_its_clients_with_a_password() {
+        for (is_provisional, before, after, is_killed) in [
+            (true, "on nopass", "on >a", true),
+            (true, "on >a", "on >b", true),
+            (true, "on >a", "off >a", true),
+            (true, "on >a", "on >a >b +get", false),
+            (false, "on nopass", "on >a", false),
+        ] {
+            let (config, clients) = (Config::default(), Clients::new());
+            let users = Users::new(&config);
+            users.set_provisional(is_provisional.then(Provisional::default));
+            users.follow(&registers(&[("default", Some(before))]), &config, &clients);
+            let client = clients.enter(9, "a:1".into(), "b:2".into(), 3).unwrap();
+            client.user.store(users.default());
+            users.follow(&registers(&[("default", Some(after))]), &config, &clients);
+            assert_eq!(client.is_killed(), is_killed, "{before}, then {after}");
+        }
     }
 
     #[test]

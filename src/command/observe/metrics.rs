@@ -26,23 +26,6 @@ use std::sync::Arc;
 /// The HTTP `Content-Type` of [`text`].
 pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// The formats that a scraper may ask for. It gets the Prometheus text either way.
-#[derive(Clone, Copy)]
-pub enum Format {
-    Text,
-    OpenMetrics,
-}
-
-impl Format {
-    pub fn content_type(self) -> &'static str {
-        CONTENT_TYPE
-    }
-}
-
-pub fn render(server: &Arc<Server>, _: Format) -> String {
-    text(server)
-}
-
 /// The bounds of the histograms' buckets: powers of two in microseconds, from 32 µs to 17 s.
 const BOUNDS: RangeInclusive<u32> = 5..=24;
 
