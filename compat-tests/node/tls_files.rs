@@ -179,13 +179,14 @@ fn a_subcommand_sends_the_password_only_to_the_server_that_it_has_named() {
             let options = ["call", "--to", &url, "--cacert", &ca, "--password-file", &password];
             run(&binary().to_string_lossy(), &[&options[..], more, &["PING"]].concat()).errors
         };
+        let failed_logins = || cluster.connect(0).done("ACL LOG").items().len();
         for wrong in [&[][..], &["--sni", "other.example"]] {
             let error = call(wrong);
             assert!(error.contains("not valid for name") && error.contains("--sni"), "{error}");
         }
-        assert_eq!(cluster.info(0, "acl_access_denied_auth"), 0);
+        assert_eq!(failed_logins(), 0);
         assert!(call(&["--sni", "db.example"]).contains("WRONGPASS"));
-        assert_eq!(cluster.info(0, "acl_access_denied_auth"), 1);
+        assert_eq!(failed_logins(), 1);
     }
 }
 
