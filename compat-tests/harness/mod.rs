@@ -35,7 +35,7 @@ pub mod panics;
 pub mod permits;
 pub mod ports;
 pub mod prometheus;
-mod proxy;
+pub mod proxy;
 pub mod random;
 pub mod reference;
 pub mod regions;
