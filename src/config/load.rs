@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, OpenOptions};
 use std::io::Write;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -137,7 +137,7 @@ pub fn password(path: &Path) -> Result<String, String> {
 }
 
 /// Writes the running settings to the file (see [`rewritten`]). The file is replaced atomically and durably, and keeps
-/// its permissions. This function blocks.
+/// its permissions, except that all other users lose theirs, because it may now hold passwords. This function blocks.
 pub fn store(path: &Path, running: &Config) -> Result<(), ConfigError> {
     if is_redis_conf(path) {
         let why = "this is a redis.conf, which Dynamis does not change; convert it with \
@@ -171,7 +171,7 @@ fn replace(path: &Path, text: &str) -> std::io::Result<()> {
     let written = (|| {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
         file.write_all(text.as_bytes())?;
-        file.set_permissions(fs::metadata(&path)?.permissions())?;
+        file.set_permissions(fs::Permissions::from_mode(fs::metadata(&path)?.permissions().mode() & 0o770))?;
         file.sync_all()?;
         fs::rename(&temporary, &path)
     })();
@@ -259,7 +259,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (path, link) = (dir.path().join("node.toml"), dir.path().join("link.toml"));
         std::fs::write(&path, "# note\ntimeout = 1\n").unwrap();
-        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o640)).unwrap();
+        std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
         std::os::unix::fs::symlink(&path, &link).unwrap();
         let running = crate::config::Config { timeout: 9, ..crate::config::Config::default() };
         super::store(&link, &running).unwrap();

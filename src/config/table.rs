@@ -140,7 +140,7 @@ settings! {
         aclfile("aclfile"): String = "", "", Range::Text(4096), at_start,
             "A file of users, one per line in the format of ACL LIST; empty for none. At startup it is applied in the \
              same way as the user setting. ACL LOAD applies its current contents on all nodes, and ACL SAVE writes \
-             the current users to it.";
+             the current users to it. A file without users is refused.";
         acl_pubsub_default("acl-pubsub-default"): AclPubsubDefault = "resetchannels", "", Range::OneOf(AclPubsubDefault::WORDS),
             mutable,
             "The channels that a new user may use until its rules grant more. resetchannels: none. allchannels: all, \
@@ -152,8 +152,7 @@ settings! {
             "Whether to refuse other machines when no password or secret is set. yes: without requirepass only local \
              clients (127.0.0.1 or ::1) are accepted, and without cluster-secret only local nodes; others get an \
              error that says what to set. no: anyone who can reach this node may read and change everything, so use \
-             it only on a trusted network. In a data directory created by a release without protected mode, the \
-             default is no until it has been set to yes once, and the log warns about it.";
+             it only on a trusted network.";
         timeout("timeout"): u64 = "0", "s", Range::Between(0, INT_MAX), mutable,
             "Disconnects a client that has been idle for this long; 0 means never. A lower value frees the resources \
              of dead clients sooner, but breaks connection pools that keep idle connections.";
@@ -165,7 +164,7 @@ settings! {
             "The path of a Unix socket on which clients of this machine can connect, in addition to port; empty means \
              none. A socket that a killed node has left behind is replaced.";
         unixsocketperm("unixsocketperm"): u32 = "0", "", Range::Between(0, 777), at_start,
-            "The permissions of unixsocket as octal digits, such as 770. With 0, the umask of the process decides.";
+            "The permissions of unixsocket as octal digits, such as 770. With 0, only the server's user can connect.";
         tcp_backlog("tcp-backlog"): u32 = "511", "connections", Range::Between(0, INT_MAX), at_start,
             "The number of connections that may wait to be accepted. The operating system's limit \
              (net.core.somaxconn) also applies. Raise it if thousands of clients connect at once, or some of them \
@@ -284,7 +283,8 @@ settings! {
              values, and protected-mode still applies.";
         console("console"): bool = "yes", "", Range::YesNo, mutable,
             "Whether admin-port serves the web console. The console runs commands as an ACL user, so anyone who can \
-             reach admin-port can then do what a client can. With no, the port serves only metrics and probes.";
+             reach admin-port can then do what a client can. Without a password, it serves other machines only at an \
+             address in bind. With no, the port serves only metrics and probes.";
         console_hosts("console-hosts"): String = "", "", Range::Text(4096), mutable,
             "More host names under which browsers may open the console, separated by spaces. IP addresses, localhost \
              and the name under which other nodes reach this one always work. Any other name is refused, to prevent DNS \
@@ -488,13 +488,15 @@ settings! {
              for example in a restore drill. It is ignored once the directory has moved.";
         cluster_secret("cluster-secret"): String = "", "", Range::Text(512), at_start,
             "The shared secret with which nodes authenticate each other. They prove that they know it in the \
-             handshake, and use it to protect all later traffic from tampering. If it is empty, anyone who can reach \
-             the bus port may join. It must be the same on all nodes.";
+             handshake, and use it to encrypt all later traffic. If it is empty, anyone who can reach the bus port \
+             may join a cluster without a password, and no node may join one with a password. \
+             It must be the same on all nodes.";
         cluster_secret_file("cluster-secret-file"): String = "", "", Range::Text(4096), at_start,
             "A file that contains cluster-secret. It is read in the same way as requirepass-file.";
         previous_cluster_secret("previous-cluster-secret"): String = "", "", Range::Text(512), at_start,
             "A second secret that this node accepts while cluster-secret is being replaced. Restart each node in turn \
-             with the new secret in cluster-secret and the old one here. Then restart each node without this setting.";
+             with the new secret in cluster-secret and the old one here. Then restart each node without this setting. \
+             If the cluster has had no secret, give the word none as the old one.";
         previous_cluster_secret_file("previous-cluster-secret-file"): String = "", "", Range::Text(4096), at_start,
             "A file that contains previous-cluster-secret. It is read in the same way as requirepass-file.";
         seeds("seeds"): Vec<String> = "", "", Range::Endpoints, at_start,

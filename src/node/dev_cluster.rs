@@ -9,6 +9,7 @@ use super::dismissal::REMOVED_FILE;
 use crate::config::load::Loaded;
 use crate::config::{CLUSTER_PORT_OFFSET, Config, DevCluster, VIEW_PORT_OFFSET};
 use crate::node::{hidden_flags, logging};
+use crate::runtime::env::random_bytes;
 use crate::runtime::memory_budget::sizes::Sizes;
 use crate::storage::data_dir::DataDir;
 use bytes::{Buf, Bytes};
@@ -82,8 +83,9 @@ async fn start_and_watch(cluster: DevCluster, loaded: &Loaded, nodes: &mut Vec<D
         let dir = dir_of(&base, *index);
         DataDir::is_used(&dir) && !dir.join(REMOVED_FILE).exists()
     };
+    let secret_file = secret_file(&base, &loaded.config)?;
     for index in (0..cluster.nodes).chain((cluster.nodes..NODES_MAX).filter(is_member)) {
-        nodes.push(spawn(index, cluster, &base, loaded)?);
+        nodes.push(spawn(index, cluster, &base, loaded, secret_file.as_deref())?);
     }
     let deadline = Instant::now() + READY_TIMEOUT;
     while !is_cluster_ready(nodes, &loaded.config.requirepass).await {
@@ -104,7 +106,7 @@ async fn start_and_watch(cluster: DevCluster, loaded: &Loaded, nodes: &mut Vec<D
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     // The nodes keep running if the terminal has been closed.
-    let _ = announce(nodes, &base, &cluster.regions());
+    let _ = announce(nodes, &base, &cluster.regions(), secret_file.as_deref());
     loop {
         tokio::time::sleep(POLL_INTERVAL).await;
         print_warnings(nodes);
@@ -114,6 +116,22 @@ async fn start_and_watch(cluster: DevCluster, loaded: &Loaded, nodes: &mut Vec<D
         }
         print_exits(nodes);
     }
+}
+
+/// Nodes with a password need a cluster secret. Unless the operator has given one, this writes a random one to a file,
+/// with which a node can also be restarted or added by hand.
+fn secret_file(base: &Path, config: &Config) -> Result<Option<PathBuf>, String> {
+    if config.requirepass.is_empty() || !config.cluster_secret.is_empty() {
+        return Ok(None);
+    }
+    let path = base.join("cluster-secret");
+    if !path.exists() {
+        let secret = hex::encode(random_bytes::<32>());
+        std::fs::create_dir_all(base).and_then(|()| std::fs::write(&path, secret)).map_err(|why| {
+            format!("could not write {}: {why}; choose a writable directory with --dir", path.display())
+        })?;
+    }
+    Ok(Some(path))
 }
 
 /// Prints the warnings and errors that the nodes have logged since the last call, each labelled with its node.
@@ -165,7 +183,13 @@ fn dir_of(base: &Path, index: u16) -> PathBuf {
     base.join(format!("node-{}", index + 1))
 }
 
-fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Result<DevNode, String> {
+fn spawn(
+    index: u16,
+    cluster: DevCluster,
+    base: &Path,
+    loaded: &Loaded,
+    secret_file: Option<&Path>,
+) -> Result<DevNode, String> {
     let port = cluster.first_port + index;
     let dir = dir_of(base, index);
     let seeds: Vec<String> = (0..cluster.nodes)
@@ -184,6 +208,9 @@ fn spawn(index: u16, cluster: DevCluster, base: &Path, loaded: &Loaded) -> Resul
     }
     let hidden = hidden_flags::hidden(secrets.iter().map(|(name, value)| (&**name, value.as_bytes())));
     command.env(hidden_flags::VARIABLE, hidden);
+    if let Some(path) = secret_file {
+        command.arg("--cluster-secret-file").arg(path);
+    }
     command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--seeds", &seeds.join(",")]);
     command.args(["--cluster-port", &(port + CLUSTER_PORT_OFFSET).to_string()]).arg("--dir").arg(&dir);
     command.args(["--cluster-view-port", &(port + VIEW_PORT_OFFSET).to_string()]);
@@ -301,7 +328,7 @@ fn text(mut replies: Bytes) -> std::io::Result<String> {
     Ok(found)
 }
 
-fn announce(nodes: &[DevNode], base: &Path, regions: &[&str]) -> std::io::Result<()> {
+fn announce(nodes: &[DevNode], base: &Path, regions: &[&str], secret_file: Option<&Path>) -> std::io::Result<()> {
     let mut out = std::io::stdout().lock();
     writeln!(out, "A cluster of {} nodes is ready:", nodes.len())?;
     for (at, node) in nodes.iter().enumerate() {
@@ -330,13 +357,15 @@ fn announce(nodes: &[DevNode], base: &Path, regions: &[&str]) -> std::io::Result
     writeln!(out, "  redis-cli -p {} DYN.EXPLAIN greeting", port(2))?;
     let (next, dir) = (port(0) + nodes.len() as u16, dir_of(base, nodes.len() as u16));
     let zone = regions.first().map(|name| format!(" --zone {name}")).unwrap_or_default();
+    let secrets = secret_file.map(|path| format!(" --cluster-secret-file {} --requirepass PASSWORD", path.display()));
     writeln!(out, "To add a node while clients read and write:")?;
     writeln!(
         out,
-        "  {} --port {next} --seeds 127.0.0.1:{} --dir {}{zone}",
+        "  {} --port {next} --seeds 127.0.0.1:{} --dir {}{zone}{}",
         std::env::args().next().unwrap_or_default(),
         port(0) + CLUSTER_PORT_OFFSET,
-        dir.display()
+        dir.display(),
+        secrets.unwrap_or_default()
     )?;
     writeln!(out, "Redis Cluster client libraries connect to 127.0.0.1:{}.", port(0) + VIEW_PORT_OFFSET)?;
     writeln!(out, "Warnings from the nodes appear below. Ctrl-C stops the cluster.")

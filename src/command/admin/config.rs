@@ -224,7 +224,10 @@ pub fn rewrite(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let Some(path) = context.server.config_file.clone() else {
         return done(Reply::error("ERR The server is running without a config file"));
     };
-    let config = context.server.config.load_full();
+    let mut config = Config::clone(&context.server.config.load());
+    if context.server.has_automatic_threads.load(std::sync::atomic::Ordering::Relaxed) {
+        config.io_threads = 0;
+    }
     Step::Wait(Box::pin(async move {
         let store = move || load::store(&path, &config).map(|()| shared_settings::record_rewritten(&config));
         match spawn_blocking(store).await {
