@@ -22,9 +22,6 @@ const NO_METRICS: [&str; 8] = [
     "background_paused",
 ];
 
-/// Older aliases of INFO fields.
-const OLDER_NAMES: [&str; 4] = ["mark_lag_ms", "mark_held_by", "settling_round", "filling"];
-
 /// Starts a node with an admin port, and returns that port's address too.
 fn with_admin_port() -> (Cluster, SocketAddr) {
     let port = free_port();
@@ -136,10 +133,7 @@ fn every_statistic_in_info_dynamo_has_a_metric() {
     let section = cluster.connect(0).done("INFO dynamo").text();
     let names: Vec<&str> = section.lines().filter_map(|line| Some(line.split_once(':')?.0)).collect();
     let is_metric = |name: &&&str| metrics().any(|metric| metric.field == **name);
-    let missing: Vec<_> = names
-        .iter()
-        .filter(|name| !is_metric(name) && !NO_METRICS.contains(name) && !OLDER_NAMES.contains(name))
-        .collect();
+    let missing: Vec<_> = names.iter().filter(|name| !is_metric(name) && !NO_METRICS.contains(name)).collect();
     assert!(names.len() > 50 && missing.is_empty(), "src/command/observe/info/dynamo.rs has no metric for {missing:?}");
 }
 
