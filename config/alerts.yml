@@ -39,10 +39,10 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} refuses {{ $value }} slot(s) whose data no replica can restore: put the data back if you have it, then run DYN.ACCEPTLOSS on any node"
       - alert: DynamisWritesAtRisk
-        expr: rate(dynamis_unsure_waits_expired_total[5m]) > 0
-        labels: { severity: critical }
+        expr: dynamis_replies_before_fsync > 0
+        labels: { severity: warning }
         annotations:
-          summary: "{{ $labels.instance }} has lost power, and serves keys whose latest writes only a missing node may have; start that node, and check the last writes before the power failure"
+          summary: "{{ $labels.instance }} replies before its writes are on disk, so a power failure can lose acknowledged writes; run CONFIG SET appendfsync always there, and remove appendfsync from its configuration"
       - alert: DynamisKeysAwaitNode
         expr: rate(dynamis_unsure_waits_total[2m]) > 0
         for: 3m
@@ -83,6 +83,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "Tombstones take more than a tenth of the disk or maxdisk of {{ $labels.instance }}; bring back, free the disk of, or remove the node that INFO names in cluster_watermark_held_by"
+      # A cache evicts keys all the time, so silence this alert for it.
+      - alert: DynamisKeysEvicted
+        expr: increase(dynamis_evicted_keys_total[15m]) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "{{ $labels.instance }} is deleting keys to stay within maxdisk; unless the cluster is a cache, run CONFIG SET maxmemory-policy noeviction, and remove the policy from the configuration"
       - alert: DynamisDiskFilling
         expr: dynamis_disk_full_ratio > 0.8
         for: 5m

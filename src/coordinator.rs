@@ -82,7 +82,6 @@ use crate::dynamo::message::operation::Failure;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
 use crate::membership::{Membership, NotDone};
-use crate::peer::handshake::Level;
 use crate::repair::stability::StabilityDriver;
 use crate::replica::{Merging, Replica};
 use crate::runtime::blocking::ThreadLimit;
@@ -233,10 +232,6 @@ impl Coordinator {
     ) -> Arc<Coordinator> {
         let cluster = Arc::downgrade(&membership);
         replica.set_has_peers(Box::new(move || cluster.upgrade().is_some_and(|cluster| !cluster.is_alone())));
-        let cluster = Arc::downgrade(&membership);
-        replica.set_is_v8_confirmed(Box::new(move || {
-            cluster.upgrade().is_some_and(|cluster| cluster.all_support(Level::V8))
-        }));
         // A read may have to hold the differing copies of two replicas.
         replica.set_sibling_bytes_max(memory.request_bytes_max() / 2);
         let first_homes = FirstHomes::new(membership.clone(), replica.clone());

@@ -144,7 +144,6 @@ pub struct Replica {
     sibling_bytes_max: AtomicU64,
     /// The keys that had the most live siblings when they were last written or counted.
     crowded_keys: parking_lot::Mutex<std::collections::BTreeMap<StorageKey, usize>>,
-    is_v8_confirmed: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
     rebuild: Rebuild,
     gc_watermark: AtomicU64,
     settled: parking_lot::Mutex<Settled>,
@@ -219,7 +218,6 @@ impl Replica {
             siblings_max: AtomicU32::new(siblings_max),
             sibling_bytes_max: AtomicU64::new(u64::MAX),
             crowded_keys: Default::default(),
-            is_v8_confirmed: OnceLock::new(),
             rebuild: Rebuild::default(),
             gc_watermark: AtomicU64::new(0),
             settled: Default::default(),
@@ -435,16 +433,6 @@ impl Replica {
     pub fn note_missed(&self, node: NodeTag, key: &StorageKey) {
         self.missed_keys.add(node, key);
         self.in_flight.miss(node);
-    }
-
-    /// Sets the function that says whether the formats of level V8 may be stored. A second call changes nothing.
-    pub fn set_is_v8_confirmed(&self, is_confirmed: Box<dyn Fn() -> bool + Send + Sync>) {
-        let _ = self.is_v8_confirmed.set(is_confirmed);
-    }
-
-    /// Whether every node understands the formats of release 0.8.
-    pub fn is_v8_confirmed(&self) -> bool {
-        self.is_v8_confirmed.get().is_some_and(|is_confirmed| is_confirmed())
     }
 
     fn note_damage(&self, key: &StorageKey, damage: &Damaged) -> Refusal {

@@ -14,6 +14,7 @@
 //! - [`derived`]: larger state of that kind, with a journal of the changes since it was saved.
 //! - [`data_dir`]: the data directory, with its lock, identity, clock lease and commit id, and the [checksummed
 //!   files](data_dir::checksummed_file) of other modules.
+//! - `migrate`: converts the formats of earlier releases.
 //! - [`open`](mod@open): assembles these parts and reports the condition of the directory.
 //!
 //! # Contract
@@ -53,6 +54,7 @@ pub mod engine;
 pub mod checkpoint;
 pub mod derived;
 pub mod lsm;
+mod migrate;
 pub mod memory;
 pub mod open_files;
 pub mod data_dir;

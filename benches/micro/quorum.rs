@@ -12,8 +12,13 @@ use inputs::{candidates, key, plain};
 use std::hint::black_box;
 
 fn puts(c: &mut Criterion) {
-    let wanted =
-        put::Wanted { needs: put::Thresholds { n: 3, w: 2, dw: 0 }, other: None, sloppy: true, has_dead_home: false };
+    let wanted = put::Wanted {
+        needs: put::Thresholds { n: 3, w: 2 },
+        other: None,
+        sync: false,
+        sloppy: true,
+        has_dead_home: false,
+    };
     for (name, down) in [("all up", None), ("one home down", Some(2))] {
         c.bench_function(&format!("quorum/put/{name}"), |bench| {
             bench.iter(|| {

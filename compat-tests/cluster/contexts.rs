@@ -4,7 +4,6 @@
 use crate::harness::cluster::Cluster;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait;
-use dynamis::domain::causality::{Actor, Hlc, NodeTag, token};
 use std::collections::BTreeSet;
 
 /// Something that has siblings.
@@ -171,26 +170,6 @@ fn a_transaction_archives_and_recognizes_ids() {
         assert!(!done.items()[0].is_error(), "{done}");
     }
     assert_eq!(connection.done("DYN.GET k").items()[1].items().len(), 80);
-}
-
-/// Before the upgrade is confirmed, each ID is an actor, as in release 0.7.
-#[test]
-fn a_key_that_ids_have_filled_recovers_with_the_upgrade() {
-    let cluster = Cluster::single(&[("auto-confirm-upgrade", "no"), ("storage-engine", "memory")]);
-    let mut connection = cluster.connect(0);
-    for line in ["DYN.DEL h FIELD f", "DYN.DEL k ID x", "DYN.SET h FIELD f v ID x", "DYN.SIBLINGS 0"] {
-        assert!(connection.run(line).error().contains("DYN.CONFIRMUPGRADE"), "{line}");
-    }
-    // A context of invented actors fills the key much faster than their writes would.
-    let actor = |number: u64| Actor { node: NodeTag(number), actor_epoch: Hlc(u64::MAX / 2 + number) };
-    let ids = token::encode(&(1..4096).map(|number| (actor(number), Hlc(1))).collect());
-    let old = STRING.write(&mut connection, 1, &ids, "ID first");
-    assert!(STRING.try_write(&mut connection, 2, &old, "ID second").error().contains("4096 entries"));
-    connection.done("DYN.CONFIRMUPGRADE");
-    STRING.write(&mut connection, 2, &old, "ID second");
-    STRING.write(&mut connection, 1, &ids, "ID first");
-    let (context, values) = STRING.read(&mut connection);
-    assert!(context.len() < 100 && values == [2], "{values:?}, {} characters", context.len());
 }
 
 #[test]

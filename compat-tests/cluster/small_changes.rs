@@ -4,6 +4,8 @@ use crate::harness::cluster::Cluster;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait::until;
+use std::os::unix::fs::FileExt;
+use std::path::Path;
 
 /// A command that builds a value, how often it runs, a small change, and a command that reads the value. `$N` stands for
 /// N random characters, and `#` for the number of the repetition.
@@ -58,12 +60,24 @@ fn values(cluster: &Cluster) -> Vec<Value> {
     CASES.iter().map(|(.., read)| connection.done(read)).collect()
 }
 
+/// The length of a file without the zeros that a log keeps ahead of its end.
+fn written_bytes(path: &Path) -> std::io::Result<u64> {
+    let file = std::fs::File::open(path)?;
+    let length = file.metadata()?.len();
+    let start = length.saturating_sub(1 << 20);
+    let mut tail = vec![0; (length - start) as usize];
+    file.read_exact_at(&mut tail, start)?;
+    let blank = tail.rchunks(512).take_while(|chunk| **chunk == [0; 512]).count() * 512;
+    let last = tail[..tail.len() - blank].iter().rposition(|byte| *byte != 0);
+    Ok(start + last.map_or(0, |at| at as u64 + 1))
+}
+
 /// The length of all nodes' logs and blob files.
 fn logged_bytes(cluster: &Cluster) -> u64 {
     let folders =
         cluster.nodes.iter().flat_map(|node| ["objects/log", "objects/blobs"].map(|name| node.dir.join(name)));
     let files = folders.flat_map(|folder| std::fs::read_dir(folder).unwrap()).flatten();
-    files.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+    files.filter_map(|file| written_bytes(&file.path()).ok()).sum()
 }
 
 #[test]

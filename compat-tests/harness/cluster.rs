@@ -138,7 +138,7 @@ impl Cluster {
         self.start_all();
         let all: Vec<usize> = (0..self.nodes.len()).collect();
         self.wait_until_stable(&all);
-        let is_complete = |at: &usize| self.info(*at, "filling") + self.info(*at, "rebuilding") == 0;
+        let is_complete = |at: &usize| self.info(*at, "rebuilding") == 0;
         wait::until("every node has all of its data", CHANGE_SECONDS, || all.iter().all(is_complete));
     }
 

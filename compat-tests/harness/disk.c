@@ -16,7 +16,7 @@
 #include <time.h>
 #include <unistd.h>
 
-/* The header of a journal record. The overwritten bytes follow it. */
+/* The header of a journal record. The overwritten bytes follow it. For an fsync, `from` is a position in the journal. */
 struct told {
     uint64_t what, file, born, from, bytes, old_bytes;
 };
@@ -92,25 +92,34 @@ int open64(const char *path, int flags, ...) {
     return openat64(AT_FDCWD, path, flags, mode);
 }
 
-static int synced(int file) {
+/* Reads the first line of the orders. */
+static void read_orders(char line[64]) {
     const char *path = getenv("DYNAMIS_TEST_DISK");
     FILE *orders = path ? fopen(path, "r") : NULL;
-    char line[64] = "";
+    line[0] = 0;
     if (orders) {
-        if (!fgets(line, sizeof line, orders)) line[0] = 0;
+        if (!fgets(line, 64, orders)) line[0] = 0;
         fclose(orders);
+    }
+}
+
+/* An fsync saves only the writes that were in the journal when it began. It fails if the disk fails before it ends. */
+static int synced(int file) {
+    off_t begun = journal < 0 ? 0 : lseek(journal, 0, SEEK_END);
+    char line[64];
+    read_orders(line);
+    long ms = 0;
+    if (sscanf(line, "slow %ld", &ms) == 1 && ms > 0) {
+        struct timespec pause = {ms / 1000, ms % 1000 * 1000000};
+        nanosleep(&pause, NULL);
+        read_orders(line);
     }
     if (strncmp(line, "fail", 4) == 0) {
         tell(FAILED, file, 0, 0);
         errno = EIO;
         return -1;
     }
-    long ms = 0;
-    if (sscanf(line, "slow %ld", &ms) == 1 && ms > 0) {
-        struct timespec pause = {ms / 1000, ms % 1000 * 1000000};
-        nanosleep(&pause, NULL);
-    }
-    tell(SYNCED, file, 0, 0);
+    tell(SYNCED, file, begun, 0);
     return 0;
 }
 

@@ -127,7 +127,12 @@ impl BadDisk {
 
     /// Loses everything that was not fsynced, and makes the node find at its next start that its machine has rebooted.
     pub fn cut_power(&self, dir: &Path) {
-        self.lose(dir, Gone::Unsynced);
+        self.cut_power_losing(dir, Gone::Unsynced);
+    }
+
+    /// Like [`BadDisk::cut_power`], but loses only these writes.
+    pub fn cut_power_losing(&self, dir: &Path, gone: Gone) {
+        self.lose(dir, gone);
         let boot_id = format!("{:?}", std::time::SystemTime::now());
         std::fs::write(self.orders.with_extension("boot"), boot_id).expect("the boot ID can be written");
     }

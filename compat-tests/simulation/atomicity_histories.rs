@@ -3,7 +3,7 @@
 use crate::checker;
 use crate::connection::{Connection, split};
 use crate::environment::{variable, with_logging};
-use crate::faults::{End, Fault};
+use crate::faults::{End, Fault, Plan};
 use crate::harness::resp::Value;
 use crate::histories::{History, run_history, with_anti_entropy, with_defaults};
 use crate::machine::{PORT, name};
@@ -36,6 +36,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::WrongTimeCommitted, a_clock_is_corrected_while_a_script_waits),
     (Mutation::VotesAfterReboot, the_only_copy_of_a_lock_is_far_away),
     (Mutation::OnePeerVouches, a_stale_node_boots_beside_one_that_has_lost_power),
+    (Mutation::TrustsPresentFsyncMode, a_node_that_has_lost_writes_boots_with_the_default),
     (Mutation::DraftsAfterReboot, a_rebooted_node_edits_beside_a_lagging_one),
     (Mutation::OwnClockTrusted, a_node_boots_with_a_fast_clock_while_another_is_down),
     (Mutation::CountsUnderOldName, a_node_loses_an_increment_and_takes_another),
@@ -367,6 +368,29 @@ fn a_stale_node_boots_beside_one_that_has_lost_power() -> Result<(), String> {
     ensure(node(&run, rebooted).participant.depends_on_peers(), "the rebooted node is ready")?;
     settle(&mut run, &["{k}"])?;
     ensure(run.ask(stale, &["APPEND", "{k}", "+"])? == Value::Integer(5), "the write is lost")
+}
+
+/// The node's configuration says `always`, but an operator had turned its fsyncs off. It waits for as long as it takes.
+fn a_node_that_has_lost_writes_boots_with_the_default() -> Result<(), String> {
+    let plan = Plan { nodes: 3, appendfsync: "always", sloppy: true, exchange_ms: 3_600_000, ..Plan::draw(0) };
+    let mut run = Run::new(Plan { doubled: 0, faults: Vec::new(), ..plan })?;
+    run.ask(0, &["DYN.STABLE", "20000"])?;
+    let [rebooted, complete, stale] = [0, 1, 2];
+    run.ask(rebooted, &["CONFIG", "SET", "appendfsync", "no"])?;
+    run.begin(&Fault::Down(stale, End::Stopped));
+    run.pass(4_000)?;
+    run.ask(complete, &["SET", "k", "paid"])?;
+    cut_power(&mut run, rebooted, usize::MAX);
+    run.begin(&Fault::Down(complete, End::Crashed(0.0)));
+    boot(&mut run, &[rebooted, stale])?;
+    for pause_ms in [2_000, 35_000] {
+        run.pass(pause_ms)?;
+        let awaited = run.send(stale, &["APPEND", "k", "+"]);
+        let reply = run.reply(&awaited)?;
+        ensure(reply.is_error() && reply.error().starts_with("NOREPLICAS"), &format!("APPEND returned {reply:?}"))?;
+    }
+    settle(&mut run, &["k"])?;
+    ensure(run.ask(stale, &["APPEND", "k", "+"])? == Value::Integer(5), "the write is lost")
 }
 
 /// The first home node has lost the write, and the nearest one has never received it.

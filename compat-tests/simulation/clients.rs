@@ -14,7 +14,6 @@ use dynamis::coordinator::Coordinator;
 use dynamis::domain::causality::{Actor, Context};
 use dynamis::domain::key::StorageKey;
 use dynamis::domain::object::request_ids::{self, request_actor};
-use dynamis::peer::handshake::Level;
 use dynamis::runtime::env::simulation::all_minted;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -317,11 +316,7 @@ impl Client {
         let can_count = self.plan.moves.is_empty() && (self.plan.nodes == 3 || !self.plan.sloppy);
         let counts_copies = can_count && self.random.random_bool(0.5);
         let nodes = self.running_nodes();
-        let is_confirmed =
-            |node: &Weak<Coordinator>| node.upgrade().is_some_and(|node| node.membership().all_support(Level::V8));
-        if !self.history.ids.borrow().is_empty() || nodes[..self.plan.nodes].iter().all(is_confirmed) {
-            self.history.ids.borrow_mut().insert(request_actor(&StorageKey::any(0, key.as_bytes()), value.as_bytes()));
-        }
+        self.history.ids.borrow_mut().insert(request_actor(&StorageKey::any(0, key.as_bytes()), value.as_bytes()));
         for attempt in 0..3 {
             let outcome = self.sent(key, Some(&value), &command, None).await;
             if counts_copies && attempt > 0 && matches!(outcome, Outcome::Acknowledged(_)) {

@@ -181,7 +181,8 @@ fn a_read_repair_that_outlives_the_tombstone() -> Result<(), String> {
     }
 }
 
-/// A cluster with default quorums, in which periodic anti-entropy repairs nothing.
+/// A cluster with default quorums, in which periodic anti-entropy repairs nothing. It replies before the fsync, so that a
+/// power failure has writes to take.
 pub fn with_defaults(nodes: usize) -> Result<Run, String> {
     with_anti_entropy(nodes, 3_600_000)
 }

@@ -3,6 +3,7 @@
 
 mod fsyncs;
 mod hung;
+mod power;
 mod set_aside;
 mod start_errors;
 
@@ -292,10 +293,10 @@ fn a_node_recovers_from_failed_fsyncs() {
 
 /// Each fsync of one node takes a second: clients of all three nodes, that one included, hardly notice.
 #[test]
-fn slow_fsyncs_of_one_node_delay_no_client() {
+fn slow_fsyncs_of_one_node_delay_no_client_under_everysec() {
     let _alone = alone();
     let Some(disk) = BadDisk::new() else { return };
-    let mut cluster = Cluster::prepared(3, &[], None);
+    let mut cluster = Cluster::prepared(3, &[("appendfsync", "everysec")], None);
     cluster.nodes[BAD].environment = disk.environment();
     cluster.start_all();
     disk.slow(1000);

@@ -36,7 +36,6 @@ use crate::command::types::json::normalize;
 use crate::command::{CommandContext, failure};
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::OperationKind;
-use crate::peer::handshake::Level;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 pub use options::ID_BYTES_MAX;
@@ -93,19 +92,17 @@ struct Setting {
     target: Target,
     copies: u8,
     now_ms: u64,
-    is_upgraded: bool,
 }
 
 impl Setting {
     fn of(context: &mut CommandContext, key: &Bytes) -> Result<Setting, Reply> {
         let target = dynamo_target(context, key)?;
         let copies = policy::configured(context, target.key().database()).n;
-        let is_upgraded = context.server.coordinator.membership().all_support(Level::V8);
-        Ok(Setting { target, copies, now_ms: context.now_ms, is_upgraded })
+        Ok(Setting { target, copies, now_ms: context.now_ms })
     }
 
     fn write(&self, change: Change, options: WriteOptions) -> Write {
-        Write { target: self.target.clone(), change, options, is_upgraded: self.is_upgraded, instead: None }
+        Write { target: self.target.clone(), change, options, instead: None }
     }
 
     fn set(&self, arguments: &[Bytes]) -> Result<Write, Reply> {
@@ -182,7 +179,7 @@ mod tests {
     }
 
     fn setting() -> Setting {
-        Setting { target: target(), copies: 3, now_ms: NOW_MS, is_upgraded: true }
+        Setting { target: target(), copies: 3, now_ms: NOW_MS }
     }
 
     fn with_token(text: &str) -> Vec<Bytes> {

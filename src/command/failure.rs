@@ -229,9 +229,7 @@ fn advice(failure: &Failure) -> &'static str {
         Failure::SiblingsFull { .. } => {
             "read it with DYN.GET and write the merged value with DYN.SET key value CONTEXT context"
         }
-        Failure::ContextFull { .. } => {
-            "write it without ID, with a context from DYN.GET; during an upgrade, run DYN.CONFIRMUPGRADE"
-        }
+        Failure::ContextFull { .. } => "write it with a context from DYN.GET",
         Failure::ContextFromFuture => "check the nodes' clocks, or read the key again for a new context",
         Failure::ClocksDisagree => "correct the wrong clock (see clock_drift_node0 in INFO), or start the other nodes",
         Failure::ClockSpent => {

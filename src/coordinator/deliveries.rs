@@ -24,17 +24,16 @@ use crate::domain::causality::NodeTag;
 use crate::domain::collection::Write;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
-use crate::dynamo::message::failover::Request;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::message::pops::{Message, Pop, PopId};
-use crate::dynamo::message::transaction::{GroupHeader, RequestId, decode, encode};
+use crate::dynamo::message::transaction::{GroupHeader, decode, encode};
 use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::runtime::env::{random_u64, spawn};
 use crate::runtime::ticks;
 use bytes::Bytes;
-use journal::{Held, Journal, LEGACY};
+use journal::{Held, Journal};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -57,9 +56,6 @@ const FSYNCED_BYTES_MIN: usize = 64 << 10;
 
 /// A node that holds this many pops takes no copies of further ones. Each client has at most one pop in progress.
 const HELD_MAX: usize = 16_384;
-
-/// The pause before each request about a pop of release 0.6.
-const ASK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The elements that a pop has removed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -295,7 +291,6 @@ impl Deliveries {
 
     /// Inquires about the elements that stay here for long. It never returns.
     pub(super) async fn watch(self: &Arc<Self>) {
-        self.restore_legacy();
         loop {
             let is_overdue = |held: &mut Held| std::mem::replace(&mut held.is_overdue, true).then(|| held.pop.clone());
             let overdue: Vec<Pop> = self.state.lock().journal.held.values_mut().filter_map(is_overdue).collect();
@@ -307,20 +302,6 @@ impl Deliveries {
                 self.filled.notified().await;
             }
             ticks::pause(INQUIRY_INTERVAL).await;
-        }
-    }
-
-    fn restore_legacy(self: &Arc<Self>) {
-        let records = std::mem::take(&mut self.state.lock().journal.legacy);
-        for (name, elements) in records {
-            let (own, Some(popped)) = (self.clone(), decode::<Popped>(&elements)) else { continue };
-            spawn(async move {
-                let forget = || own.state.lock().journal.forget_legacy(name.clone());
-                match is_legacy_settled(&own.peers, &name).await {
-                    true => forget(),
-                    false => own.write_back(own.delay_stop(), popped, forget).await,
-                }
-            });
         }
     }
 
@@ -368,25 +349,5 @@ impl Deliveries {
     /// Starts no more writes. If a shutdown came between such a write and its record, the next start would repeat it.
     pub fn stop(&self) {
         self.is_stopping.store(true, SeqCst);
-    }
-}
-
-/// Whether another node has taken care of the elements in a record of release 0.6, in which the executor of a forwarded
-/// pop put them back. A node that is down or has restarted cannot confirm that.
-///
-/// A record's name has 16 unique bytes after its prefix. That of a forwarded pop continues with its origin and request.
-async fn is_legacy_settled(peers: &Peers, name: &[u8]) -> bool {
-    let Some((origin, id)) = name.get(LEGACY.len() + 16..).and_then(decode::<(NodeTag, RequestId)>) else {
-        return false;
-    };
-    loop {
-        sleep(ASK_INTERVAL).await;
-        let view = peers.view();
-        let node = view.node_of_tag(origin).filter(|node| !node.standing().is_lost());
-        let Some(link) = node.and_then(|node| node.link.as_ref()) else { return false };
-        let response = link.ask(Request::IsPopSettled(id).body(), peers.request_timeout()).await;
-        if let Some(Some(is_settled)) = response.ok().and_then(|body| decode::<Option<bool>>(&body)) {
-            return is_settled;
-        }
     }
 }

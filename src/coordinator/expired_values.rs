@@ -115,7 +115,7 @@ impl Coordinator {
     /// if the key exists again. If it fails, the reaper names the key again.
     async fn clear_former_expiries(self: &Arc<Self>, caller: &CallerState) {
         let (mut keys, view) = (self.replica.gc_candidates.take_kept_by_expiry(), self.view());
-        keys.retain(|key| self.replica.is_v8_confirmed() && rank(&view, key) == Some(0));
+        keys.retain(|key| rank(&view, key) == Some(0));
         // A write would abort the `WATCH` of a client that has created the key again.
         let is_deleted = |key: &&StorageKey| {
             let copy = (!self.replica.has_index(key)).then(|| self.replica.peek(key).ok()).flatten();

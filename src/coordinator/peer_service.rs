@@ -340,8 +340,7 @@ fn send_response(responder: Responder, response: Response) {
 fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Request, answer: Responder) {
     match request {
         failover::Request::Claim(id) => answer.send(encode(&node.forwards.grant_claim(from.tag(), id))),
-        // Release 0.6 kept the answer only in memory.
-        failover::Request::IsPopSettled(_) => answer.send(encode(&Some(false))),
+        failover::Request::Unused(never) => match never {},
         failover::Request::Fence(last) => send_later(answer, async move {
             let report = timeout(node.lock_wait_max(), node.participant.ledger.fence(last)).await.ok()??;
             Some(encode(&report))

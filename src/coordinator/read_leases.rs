@@ -221,13 +221,16 @@ impl ReadLeases {
         Trusted { sums: keys.map(sum).collect(), epoch: state.epoch }
     }
 
-    /// Whether a key's leaf still has a trusted sum. `deadline_ms` is when the key or the first of its fields expires.
+    /// Whether a key's leaf still has a trusted sum, and the key is fsynced. `deadline_ms` is when
+    /// the key or the first of its fields expires.
     #[inline]
     pub(super) fn is_unchanged(&self, key: &StorageKey, sum: u64, deadline_ms: Option<u64>) -> bool {
         let Leaf { database, index } = Leaf::of(key);
         let lasts =
             |at_ms| at_ms > self.replica.clock.now_ms() + EXPIRY_MARGIN_MS || is_broken(Mutation::LeaseIgnoresExpiry);
-        self.replica.trees.leaf_hash(database, index) == sum && deadline_ms.is_none_or(lasts)
+        self.replica.trees.leaf_hash(database, index) == sum
+            && deadline_ms.is_none_or(lasts)
+            && self.replica.store().unsynced(key.as_bytes()).is_none()
     }
 
     /// Whether nothing has happened to all keys since some were trusted, such as a flush or a failed commit.

@@ -6,7 +6,6 @@
 use super::Coordinator;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::ring_config::Phase;
-use crate::storage::commit::store::Fsync;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
@@ -17,7 +16,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(25);
 impl Coordinator {
     /// Whether this node may lack writes that it has acknowledged, until it has compared its copies with the others.
     pub fn may_lack_writes(&self) -> bool {
-        self.replica.is_rebuilding() || (self.participant.is_unsure() && self.replica.store().fsync() != Fsync::Always)
+        self.replica.is_rebuilding() || self.participant.may_lack_writes()
     }
 
     /// Waits for at most about `limit`. The error describes what was still missing, and can follow the word "because".

@@ -343,7 +343,8 @@ impl Coordinator {
         // The order matters: a ring change waits only for the epochs that were entered before it.
         let epoch = self.replica.in_flight.enter();
         let workspace = Some((Workspace::new(&self.replica), epoch));
-        Ok(self.is_single_node().then(|| Alone { declared, others: Default::default(), workspace, commit_guard: None }))
+        let (others, unsynced) = Default::default();
+        Ok(self.is_single_node().then(|| Alone { declared, others, workspace, commit_guard: None, unsynced }))
     }
 
     /// Runs one batch as a transaction. Returns the operations if they have to run as plain ones.

@@ -219,6 +219,8 @@ mutations! {
     DraftsAfterReboot,
     /// After a power failure, one peer that has kept its power ends the wait for the absent ones.
     OnePeerVouches,
+    /// A node judges a power failure by its present `appendfsync`, not by the one under which it wrote.
+    TrustsPresentFsyncMode,
     /// A node uses its own clock unless a majority outvotes it.
     OwnClockTrusted,
     /// A node keeps using its old readings of the other clocks after its own has jumped ahead.

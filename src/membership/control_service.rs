@@ -31,7 +31,6 @@ impl Membership {
                 return answer(Control::Unheard(unheard.collect()).encode());
             }
             // Bypass the queue, because a delay would distort the clock reading.
-            Control::Clock => return answer(Control::ClockShows(wall_ms()).encode()),
             Control::Time => return answer(Control::TimeIs(wall_ms(), self.clock.time.settled_ms()).encode()),
             _ => {}
         }
@@ -161,7 +160,7 @@ fn name(message: &Control) -> &'static str {
         Control::State(_) => "state",
         Control::Taken(_) => "taken",
         Control::Pong => "pong",
-        Control::ClockShows(_) | Control::TimeIs(..) => "clock",
+        Control::TimeIs(..) => "clock",
         Control::Holding(_) => "holding",
         Control::Refused(_) => "refused",
         Control::Reached(_) => "reached",

@@ -22,9 +22,6 @@ use crate::storage::open::{self, EngineChoice, Opened};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The files in which releases up to 0.6 saved the summaries at a clean shutdown.
-const OBSOLETE_FILES: [&str; 2] = ["trees", "counts"];
-
 /// The file in which a clean shutdown saves each node's latest write, and the progress of purging flushed data.
 const FLUSHES_FILE: &str = "flushes";
 
@@ -56,6 +53,7 @@ pub(super) fn engine(config: &Config) -> EngineChoice {
 }
 
 pub(super) async fn open_storage(engine: EngineChoice, config: &Config) -> Result<Opened, StartError> {
+    warn_unless_durable(config);
     let sizes = Sizes::of(config);
     let settings = open::Settings {
         dir: config.dir.clone(),
@@ -63,7 +61,7 @@ pub(super) async fn open_storage(engine: EngineChoice, config: &Config) -> Resul
         node_id: None,
         engine,
         store: StoreSettings {
-            fsync: fsync(config.appendfsync),
+            fsync: fsync(config),
             free_bytes_min: config.free_space_min_bytes,
             stall_max: Duration::from_millis(config.request_timeout_ms),
             index_bytes: sizes.index_bytes,
@@ -92,9 +90,20 @@ fn open_or_set_aside(settings: open::Settings) -> Result<Opened, OpenError> {
     open::open(settings)
 }
 
+fn warn_unless_durable(config: &Config) {
+    if config.appendfsync != AppendFsync::Always && config.storage_engine != StorageEngine::Memory {
+        tracing::warn!(
+            "appendfsync is not always, so this node replies before its writes are on disk, and a power failure can lose \
+             acknowledged writes; Redis's stock redis.conf sets everysec; remove that setting to rule this out"
+        );
+    }
+}
+
 /// Redis's `appendfsync` in the store's terms.
-pub(super) fn fsync(setting: AppendFsync) -> Fsync {
-    match setting {
+pub(super) fn fsync(config: &Config) -> Fsync {
+    match config.appendfsync {
+        // Memory has nothing to fsync, so no reply needs to wait.
+        AppendFsync::Always if config.storage_engine == StorageEngine::Memory => Fsync::EverySec,
         AppendFsync::Always => Fsync::Always,
         AppendFsync::Everysec => Fsync::EverySec,
         AppendFsync::No => Fsync::No,
@@ -167,11 +176,6 @@ pub(super) async fn take_sums(
         }
         let (replica, start_number) = (replica.clone(), opened.start_number);
         spawn_blocking(move || replica.restore_summaries(start_number)).await?;
-    }
-    for name in OBSOLETE_FILES {
-        if opened.data_dir.dir().join(name).exists() {
-            checksummed_file::remove(opened.data_dir.dir(), name)?;
-        }
     }
     let is_known = saved(FLUSHES_FILE)?.is_some_and(|flushes| replica.flushes_restored(&flushes, incarnation).is_ok());
     if let Some(purged) = read(PURGED_FILE)?.filter(|_| !is_known && !opened.lost) {

@@ -68,7 +68,7 @@ pub(super) fn apply_settings(
         throttle.set(config.background_latency_target_ms, config.background_bytes_per_s_max);
         coordinator.replica().clock.set_drift_ms_max(config.max_clock_drift_ms);
         exchange_interval.set(config.exchange_interval_ms);
-        coordinator.replica().store().set_fsync(fsync(config.appendfsync));
+        coordinator.participant.set_fsync(fsync(config));
         coordinator.replica().store().set_free_bytes_min(config.free_space_min_bytes);
         coordinator.replica().store().set_stall_max(Duration::from_millis(config.request_timeout_ms));
         log.iter().for_each(|log| log.set(config.loglevel, config.log_format));

@@ -53,7 +53,7 @@ async fn purge(replica: &Arc<Replica>) -> Result<(), StorageError> {
         let begun = Instant::now();
         replica.writable().await;
         let purging = on_disk(replica, move |replica| {
-            let mut batch = Batch::freeing_space();
+            let mut batch = Batch::freeing_space().in_background();
             let bytes = replica.purge_page(&mut purge, &mut batch)?;
             Ok((purge, batch, bytes))
         });

@@ -1,5 +1,5 @@
 //! Serves one frame from a coordinator: runs its reads and writes in order, commits them as one storage batch, and
-//! returns one response.
+//! returns one response. That response waits for the fsync of every write that it shows or acknowledges.
 
 pub mod keys;
 
@@ -14,9 +14,12 @@ use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{
     ONE_OF_SEVERAL, Refusal, Request, Response, SEND_ONCE_BYTES_MIN, looking, looks_for,
 };
+use crate::runtime::env::boxed;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::paged::deltas::IndexState;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use std::sync::Arc;
+use tokio::runtime::Handle;
 
 /// A write that was refused because it may predate data that this node has garbage-collected ([`Refusal::Old`]).
 #[derive(Clone, Debug, PartialEq)]
@@ -65,6 +68,7 @@ pub struct Serving<'a> {
     /// Most frames of reads never need the time.
     now_ms: Option<u64>,
     read_bytes: u64,
+    unsynced: UnsyncedReads,
 }
 
 impl<'a> Serving<'a> {
@@ -81,12 +85,19 @@ impl<'a> Serving<'a> {
             old: Vec::new(),
             now_ms: None,
             read_bytes: 0,
+            unsynced: UnsyncedReads::default(),
         }
     }
 
     /// Adds the response to a request that is not run.
     pub fn respond(&mut self, response: Response) {
         self.responses.push(response);
+    }
+
+    /// Responds that this node has the requester's copy of a key, which the caller has checked.
+    pub fn confirm(&mut self, key: &StorageKey) {
+        self.replica.store.note_read(&mut self.unsynced, key.as_bytes());
+        self.respond(Response::Same);
     }
 
     /// Runs the write of a draft if it is [packed](Replica::accept_packed), this node holds its base, and `admit` agrees.
@@ -146,13 +157,29 @@ impl<'a> Serving<'a> {
         if let Response::Object(object) = &response {
             self.read_bytes += object.decoded_bytes();
         }
+        // A write that this node already had adds nothing to the batch, but may not be fsynced either.
+        if !matches!(response, Response::Refused(_)) {
+            replica.store.note_read(&mut self.unsynced, request.key().as_bytes());
+        }
         self.respond(response);
     }
 
     /// Commits the writes. `reply` then receives the responses and the old copies that still need checking. It runs on
-    /// the store's thread, or on the caller's if nothing was written.
+    /// the store's thread, on a task, or on the caller's thread if there is nothing to wait for.
     pub fn commit(self, reply: impl FnOnce(Vec<Response>, Vec<OldCopy>) + Send + 'static) {
-        let Serving { replica, batch, sync, mut responses, old, .. } = self;
+        let Serving { replica, batch, sync, mut responses, old, mut unsynced, .. } = self;
+        batch.exclude_from(&mut unsynced);
+        let runtime = (!unsynced.is_empty()).then(Handle::current);
+        let reply = move |mut responses: Vec<Response>, old| match runtime {
+            Some(runtime) if unsynced.outcome() != Some(Ok(())) => drop(runtime.spawn(boxed(async move {
+                if unsynced.synced().await.is_err() {
+                    let given = responses.iter_mut().filter(|response| !matches!(response, Response::Refused(_)));
+                    given.for_each(|response| *response = Response::Refused(Refusal::Storage));
+                }
+                reply(responses, old);
+            }))),
+            _ => reply(responses, old),
+        };
         if batch.is_empty() && (!sync || replica.is_stalled()) {
             return reply(responses, old);
         }

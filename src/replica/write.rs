@@ -21,7 +21,7 @@ mod committed;
 
 use super::Replica;
 use super::summary::share::Share;
-use crate::domain::causality::token::{ENTRIES_MAX, ENTRIES_MAX_BEFORE_V8};
+use crate::domain::causality::token::ENTRIES_MAX;
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -292,8 +292,7 @@ impl Replica {
             return Err(Failure::ContextFromFuture.into());
         }
         let (timestamp, actor_epoch) = self.name(record.actor_epoch, now_ms, object.highest().max(given_highest))?;
-        // Release 0.7 recognizes an ID only as the actor of its write.
-        let id_actor = request.filter(|_| !self.is_v8_confirmed() || is_broken(Mutation::IdsInContexts));
+        let id_actor = request.filter(|_| is_broken(Mutation::IdsInContexts));
         let dot = Dot { hlc: timestamp, actor: id_actor.unwrap_or(actor_of(self.tag, actor_epoch)) };
         let sibling = Sibling::new(dot, self.tag, put.value.clone().map(Held::Here), put.expiry);
         if is_simulated() {
@@ -359,12 +358,8 @@ impl Replica {
 
     /// Fails if a client's context or request ID has grown an object's context beyond the limit.
     fn check_context(&self, before: &Context, after: &Context) -> Result<(), Failure> {
-        let entries = after.entries().len();
-        if entries <= ENTRIES_MAX_BEFORE_V8.max(before.entries().len()) {
-            return Ok(());
-        }
-        let limit = if self.is_v8_confirmed() { ENTRIES_MAX } else { ENTRIES_MAX_BEFORE_V8 };
-        if entries > limit { Err(Failure::ContextFull { limit: limit as u32 }) } else { Ok(()) }
+        let fits = after.entries().len() <= ENTRIES_MAX.max(before.entries().len());
+        if fits { Ok(()) } else { Err(Failure::ContextFull { limit: ENTRIES_MAX as u32 }) }
     }
 
     pub(super) fn timestamp(&self, now_ms: u64, above: Hlc) -> Result<Hlc, Failure> {

@@ -43,7 +43,7 @@ impl Replica {
     async fn write_back_some(self: &Arc<Self>, key: Bytes) -> bool {
         let (replica, (sender, hear)) = (self.clone(), oneshot::channel());
         let writing = spawn_blocking(move || {
-            let mut batch = Batch::new();
+            let mut batch = Batch::background();
             // The next read of the key will hit the same error and report it.
             let goes_on = replica.store.write_back(&mut batch, &key).unwrap_or_default();
             match batch.is_empty() {

@@ -3,7 +3,8 @@
 //! A caller submits a [`batch`] of changes to the [`store`], which adds it to the `queue`. The `committer` decides
 //! whether the commit thread or an inline task takes the queued batches, and `group_commit` passes them to the engine
 //! as one write and holds back the outcomes that need an fsync. Until then, readers find the changes in
-//! `pending_writes`. The `io_worker` performs the slow disk operations.
+//! `pending_writes`. A reader that must not show a change before its fsync
+//! waits through [`unsynced`]. The `io_worker` performs the slow disk operations.
 //!
 //! # Waits
 //! - A submitter waits for as long as the disk takes. If the committer dies, running and queued batches fail and later
@@ -17,6 +18,7 @@
 
 pub mod settings;
 mod pending_writes;
+pub mod unsynced;
 mod queue;
 mod stall;
 pub mod paged;

@@ -11,7 +11,7 @@
 //! | `clean` | checksummed: number (u64) of the last engine batch; exists only after a clean stop | at stop; removed at start |
 //! | `lost` | checksummed, empty: exists from the discovery of data loss until the data is rebuilt | [`DataDir::note_loss`] |
 //! | `outdated` | checksummed, empty: the data that is being rebuilt is an old copy | [`DataDir::note_outdated`] |
-//! | `protected` | checksummed, empty: `protected-mode` is yes for this directory unless the configuration says no | when the directory is created; [`DataDir::note_protected`] |
+//! | `protected` | checksummed, empty: without it, release 0.8 would turn protected mode off | when the directory is created |
 //! | `objects/` | the engine's files | |
 //! | `former-member-*` | the directories of forgotten nodes | [`DataDir::replace_node`] |
 //! | `objects.corrupt-*` | engine directories that were set aside for an operator to inspect and delete | [`DataDir::set_aside`] |
@@ -298,6 +298,10 @@ impl DataDir {
 
     pub(super) fn write_commit_id(&self, commit_id: CommitId) -> Result<(), FileError> {
         let mut slots = self.commit_id.lock();
+        // Concurrent fsyncs can end in any order.
+        if commit_id.number < self.fsynced_commit() {
+            return Ok(());
+        }
         match &mut *slots {
             Some(slots) => slots.write(commit_id.encode())?,
             None => *slots = Some(DoubleBufferedFile::create(&self.dir, COMMIT_ID, commit_id.encode())?),
@@ -330,17 +334,6 @@ impl DataDir {
     /// Records that the lost data has been rebuilt.
     pub(super) fn forget_loss(&self) -> Result<(), FileError> {
         checksummed_file::remove(&self.dir, LOST)
-    }
-
-    /// Whether `protected-mode` defaults to yes. It does not in a directory that predates the setting.
-    pub fn is_protected(&self) -> Result<bool, FileError> {
-        Ok(checksummed_file::read(&self.dir, PROTECTED)?.is_some())
-    }
-
-    /// Durably makes `protected-mode` default to yes.
-    pub fn note_protected(&self) -> Result<(), FileError> {
-        let _one_at_a_time = self.writing.lock();
-        checksummed_file::write(&self.dir, PROTECTED, &[])
     }
 
     /// Reads a checksummed file of another module. Returns `None` if it was never written.
@@ -468,7 +461,6 @@ mod tests {
         let data_dir = DataDir::open(dir.path(), "north", None).unwrap();
         let node_id = data_dir.node_id();
         assert_eq!((data_dir.start_number(), data_dir.lease_found()), (1, Hlc(0)));
-        assert_eq!(data_dir.is_protected(), Ok(true));
         data_dir.begin().unwrap();
         data_dir.write_lease(Hlc(77)).unwrap();
         data_dir.write_lease(Hlc(78)).unwrap();

@@ -26,6 +26,10 @@ use super::key_value::KeyValue;
 /// The longest key an engine holds, in bytes.
 pub const KEY_BYTES_MAX: usize = 65_535;
 
+/// The most calls of [`Engine::sync`] that run at once. With three, a write under load waits for about 1.3 fsyncs
+/// instead of two.
+pub const FSYNCS_MAX: usize = 3;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Keyspace {
     /// Storage key → object.

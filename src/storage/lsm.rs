@@ -31,10 +31,10 @@
 //!   not have reached the disk is [rewritten](wal_rewrite) first, because retrying a failed fsync does not make it
 //!   durable.
 
-mod sstables;
+pub(super) mod sstables;
 mod disk_tables;
 mod derived_tables;
-mod fjall_files;
+pub(super) mod fjall_files;
 mod fjall_reset;
 mod table_errors;
 mod parallel_fsync;
@@ -405,7 +405,15 @@ impl Engine for DiskEngine {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
-        let segments = self.log.lock().unsynced();
+        let mut log = self.log.lock();
+        log.begin_fsync();
+        if let Some(handle) = log.own_handle().filter(|_| self.state.blobs.are_synced()) {
+            drop(log);
+            self.state.check()?;
+            return self.state.doubt.force_concurrently(|| handle.sync_data()).map_err(|error| self.state.fail(&error));
+        }
+        let segments = log.unsynced();
+        drop(log);
         self.force(&segments)?;
         self.log.lock().synced(&segments);
         Ok(())

@@ -25,6 +25,7 @@ use super::engine::{Engine, Keyspace};
 use super::error::{OpenError, StorageError};
 use super::lsm::{DiskEngine, DiskSettings};
 use super::memory::MemoryEngine;
+use super::migrate;
 use super::reopen::Reopenable;
 
 /// Which engine a node uses.
@@ -136,6 +137,8 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
     if lasting && lost && (fresh || truncated) {
         record_commit_id()?;
     }
+    migrate::pops::convert(&*engine, data_dir.node_id().tag()).map_err(failed)?;
+    migrate::summaries::remove(data_dir.dir())?;
     let store =
         Store::new(engine, settings.store, lasting.then(|| data_dir.clone()), onwards).at(&data_dir.engine_folder())?;
     Ok(Opened {

@@ -12,10 +12,7 @@ const ALIGNMENT: usize = 4096;
 /// The maximum number of bytes in one read.
 const CHUNK_BYTES: usize = 1 << 20;
 
-#[cfg(target_os = "linux")]
 const DIRECT: i32 = rustix::fs::OFlags::DIRECT.bits().cast_signed();
-#[cfg(not(target_os = "linux"))]
-const DIRECT: i32 = 0;
 
 /// A file opened for direct I/O, or for ordinary reads on a file system that does not support it.
 pub(super) struct UncachedFile {
@@ -48,10 +45,7 @@ impl UncachedFile {
 /// Asks the kernel to drop its cached pages of a file, so that ordinary reads go to the disk. The kernel may ignore the
 /// request.
 pub(super) fn evict_from_page_cache(file: &File) {
-    #[cfg(target_os = "linux")]
     let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
-    #[cfg(not(target_os = "linux"))]
-    let _ = file;
 }
 
 #[cfg(test)]

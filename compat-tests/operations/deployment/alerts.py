@@ -14,7 +14,7 @@ CASES = [
     ("DiskLosses", "disk_losses_total", "1x9", "0 1x9", 1),
     ("DiskLosses", "records_damaged_total", "1x9", "0 1x9", 1),
     ("DataLost", "lost_slots", "0x9", "0 1x9", 1),
-    ("WritesAtRisk", "unsure_waits_expired_total", "1x9", "0 1x9", 1),
+    ("WritesAtRisk", "replies_before_fsync", "0x9", "0 1x9", 1),
     ("KeysAwaitNode", "unsure_waits_total", "0 9x9", "0+1x9", 4),
     ("QuorumsMissed", "quorums_missed_total", "0 9x9", "0+1x9", 6),
     ("TransactionsUnisolated", "transactions_unisolated_total", "1x9", "0 1x9", 1),
@@ -34,6 +34,7 @@ CASES = [
     ("TooFewMembers", "members_missing", "1x8 0x9", "0 1x20", 11),
     ("RingChangeBlocked", "ring_change_blocked", "1x8 0x9", "0 1x20", 11),
     ("TombstonesPileUp", "tombstones_held_ratio", "0.1x9", "0 0.11x9", 3),
+    ("KeysEvicted", "evicted_keys_total", "1x9", "0 1x9", 1),
     ("DiskFilling", "disk_full_ratio", "0.8x9", "0 0.81x9", 6),
     ("AllNodesDown", "members", "3 stale 3x20", "3 stale", 2),
 ]

@@ -57,7 +57,6 @@ pub fn run(scenario: &Scenario) -> Result<Record, String> {
     let has_fallbacks = setup.sloppy && setup.regions.is_empty() && run.machines.len() > 3;
     clients.terms.borrow_mut().is_sloppy = has_fallbacks || setup.kind != "exact";
     clients.terms.borrow_mut().is_regional = setup.kind == "regional";
-    clients.terms.borrow_mut().trusts_reboots = setup.dw > 1 || setup.appendfsync == "always";
     clients.terms.borrow_mut().is_durable = setup.is_durable();
     run.start_clients(clients.clone().run());
     let mut outage = Outage {

@@ -127,7 +127,7 @@ impl Setup {
             nodes,
             sloppy: true,
             dw: 0,
-            appendfsync: "everysec",
+            appendfsync: "always",
             self_healing: false,
             lagging_repair: true,
             regions: Vec::new(),

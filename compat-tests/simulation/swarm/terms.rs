@@ -73,11 +73,10 @@ pub struct Terms {
     pub is_sloppy: bool,
     /// Whether one failed node can cause `NOQUORUM` for a key that a transaction has just written.
     pub is_regional: bool,
-    /// Whether a rebooted node serves without waiting for absent ones, because W nodes fsync every write.
-    pub trusts_reboots: bool,
     /// The faults that the scenario will begin, each with its approximate time.
     pub upcoming: Vec<(Duration, Trouble)>,
-    /// Whether an acknowledged write survives a blackout.
+    /// Whether W nodes fsync every write. It then survives a blackout, and a rebooted node serves without waiting for
+    /// absent ones.
     pub is_durable: bool,
     /// When a node last put the element of a blocking pop back.
     pub put_back_at: Option<Duration>,
@@ -240,7 +239,7 @@ impl Terms {
 
     /// Whether a write that was sent at this time, and is now in doubt, may return as a sibling.
     pub fn may_surface(&self, sent: Duration) -> bool {
-        self.trusts_reboots && self.last_power_cut >= sent && self.faulty_since(sent).len() > 1
+        self.is_durable && self.last_power_cut >= sent && self.faulty_since(sent).len() > 1
     }
 
     /// Whether a node may have lost track of an attempt of a blocking pop in this period.

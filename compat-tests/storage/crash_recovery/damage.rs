@@ -174,10 +174,10 @@ fn losing_garbage_collected_deletes_does_not_resurrect_keys() {
     file.set_len(kept).expect("the log can be cut");
     cluster.nodes[2].restart();
     (0..3).for_each(|at| cluster.wait_until_reachable(at, &[0, 1, 2]));
-    wait::until("the node is rebuilt", 30, || info::number(&cluster, 2, "filling") == 0);
+    wait::until("the node is rebuilt", 30, || info::number(&cluster, 2, "rebuilding") == 0);
     assert!(info::number(&cluster, 2, "resurrections_refused") > 0, "the cut log held deleted values");
     wait::until("garbage collection resumes", 30, || {
-        (0..3).all(|node| info::number(&cluster, node, "settling_round") == 0)
+        (0..3).all(|node| info::number(&cluster, node, "stability_round") == 0)
     });
     for node in 0..3 {
         let held: Vec<usize> = (0..KEYS).filter(|key| local(&cluster, node, *key) == 1).collect();

@@ -67,7 +67,7 @@ fn start_and_accept_the_loss(cluster: &mut Cluster) {
     wait::until("the loss is reported", VIEW_SECONDS, || info::number(cluster, 0, "lost_slots") > 0);
     wait::until("every node has rebuilt", VIEW_SECONDS, || {
         cluster.connect(0).run("DYN.ACCEPTLOSS");
-        info::total(cluster, "filling") == 0 && info::total(cluster, "lost_slots") == 0
+        info::total(cluster, "rebuilding") == 0 && info::total(cluster, "lost_slots") == 0
     });
 }
 

@@ -123,7 +123,7 @@ fn fill(cluster: &mut Cluster) -> (Vec<(String, String)>, usize) {
 }
 
 fn assert_nothing_lost(cluster: &Cluster) {
-    assert_eq!(["disk_losses", "filling"].map(|name| info::number(cluster, 0, name)), [0, 0]);
+    assert_eq!(["disk_losses", "rebuilding"].map(|name| info::number(cluster, 0, name)), [0, 0]);
 }
 
 /// Checks the node's own copies.

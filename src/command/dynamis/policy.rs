@@ -15,7 +15,6 @@ use crate::domain::ring_config::regions::DatabaseKind;
 use crate::dynamo::gossip::registers::Registers;
 use crate::membership::ring_request::RingRequest;
 use crate::membership::{Membership, NotDone};
-use crate::peer::handshake::Level;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -147,11 +146,11 @@ pub async fn initialize_best_effort(coordinator: &Coordinator, config: &Config) 
     }
 }
 
-/// Gives read leases to the databases that are configured with them, once this node is part of a cluster that can use them.
+/// Gives read leases to the databases that are configured with them, once this node is part of a cluster.
 pub async fn initialize_reads(coordinator: Arc<Coordinator>, config: Config) {
     let membership = coordinator.membership();
     for database in (0..DATABASES).filter(|database| config.for_database(*database).reads == Reads::Leased) {
-        while membership.is_alone() || !membership.all_support(Level::V8) {
+        while membership.is_alone() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         if let Err(why) = membership.requested_change(RingRequest::InitialLeases(database)).await {

@@ -6,8 +6,6 @@
 //!
 //! # Contract
 //! - The returned context covers what the given one covered, and this write.
-//! - Release 0.7 cannot replace a single write. Until the upgrade is confirmed, a client's last write to a string stays a
-//!   sibling if it cannot be [absorbed](absorb_last_write), and that to a member is absorbed regardless.
 //! - A read that fails ends the command only if it needs the key's type or expiry, or is a delete with an `ID`. A
 //!   string stays writeable, because a retry that misses its first attempt can only add a sibling.
 
@@ -47,8 +45,6 @@ pub(super) struct Write {
     pub(super) target: Target,
     pub(super) change: Change,
     pub(super) options: WriteOptions,
-    /// Whether the upgrade to level V8 is confirmed.
-    pub(super) is_upgraded: bool,
     /// Another reading of the arguments, which applies unless the key has members.
     pub(super) instead: Option<Box<Write>>,
 }
@@ -70,7 +66,7 @@ impl Write {
             return or_reply(self.kind(None, &Context::new(), 0).map(|kind| self.send(kind, None)));
         }
         let mut reads: Operations = smallvec![self.on(self.target.key().clone(), OperationKind::Probe)];
-        let request = self.request().or_else(|| self.instead.as_ref()?.request()).filter(|_| self.is_upgraded);
+        let request = self.request().or_else(|| self.instead.as_ref()?.request());
         reads.extend(request.map(|request| self.on(archive_key(self.target.key(), request), OperationKind::Probe)));
         let then = move |outcomes: Outcomes, now_ms| {
             let mut outcomes = outcomes.into_iter().map(looked);
@@ -100,8 +96,7 @@ impl Write {
         {
             self = *instead;
         }
-        let must_absorb = !self.is_upgraded && !matches!(self.change, Change::Key(..));
-        self.options.context.iter_mut().for_each(|token| absorb_last_write(token, &found, must_absorb));
+        self.options.context.iter_mut().for_each(|token| absorb_last_write(token, &found));
         let mut archiving = Archiving::default();
         if let Some(request) = self.request() {
             let entry = request_ids::find(&found.context, request);
@@ -135,10 +130,6 @@ impl Write {
         if is_broken(Mutation::RetrySkipsQuorum) {
             return Ok(Step::Reply(self.reply(&found.context, written)));
         }
-        if !self.is_upgraded {
-            // A coordinator that has the first attempt replicates it, and the read has usually repaired those that lack it.
-            return self.kind(Some(found), &Context::new(), now_ms).map(|kind| self.send(kind, None));
-        }
         let work = Work::Resolve {
             kind: found.shown(now_ms).and_then(Sibling::kind).unwrap_or(Kind::Hash),
             member: Member { name: Bytes::new(), value: Bytes::new() },
@@ -152,7 +143,6 @@ impl Write {
     fn kind(&self, found: Option<&Metadata>, cutoffs: &Context, now_ms: u64) -> Result<OperationKind, Reply> {
         let has_context = self.options.context.is_some();
         let Token { mut seen, written } = self.options.context.clone().unwrap_or_default();
-        let written = written.filter(|_| self.is_upgraded);
         seen.join(cutoffs);
         let shown = found.and_then(|found| found.shown(now_ms));
         let (kind, name, value) = match &self.change {
@@ -229,12 +219,12 @@ impl Write {
 /// Turns the client's last write into an entry of its context, if that covers no other value. A coordinator that has not
 /// received the write yet then needs no extra entry to remove it. The read of a large collection does not return all members, so
 /// their writes stay as they are.
-fn absorb_last_write(token: &mut Token, found: &Metadata, is_forced: bool) {
+fn absorb_last_write(token: &mut Token, found: &Metadata) {
     let Some(written) = token.written else { return };
     let is_unseen = |Sibling { dot, value, .. }: &Sibling<Length>| {
         value.is_some() && dot.actor == written.actor && *dot < written && !token.seen.covers(dot)
     };
-    if is_forced || (found.context.covers(&written) && !found.has_members() && !found.siblings.iter().any(is_unseen)) {
+    if found.context.covers(&written) && !found.has_members() && !found.siblings.iter().any(is_unseen) {
         token.seen.add(written);
         token.written = None;
     }

@@ -5,10 +5,6 @@ use super::build::command;
 use super::flag::{ADMIN, DENYOOM, FAST, LOADING, NO_MULTI, NOSCRIPT, READONLY, SKIP_SLOWLOG, WRITE};
 use super::strings::EXPIRATION;
 use super::{Command, Group};
-use crate::command::arguments::is;
-use crate::domain::causality::token::is_of_document;
-use crate::peer::handshake::Level;
-use bytes::Bytes;
 
 const FIELD: Argument = string("field").after("FIELD").optional();
 const CONTEXT: Argument = string("context").after("CONTEXT").optional();
@@ -18,20 +14,6 @@ const ID: Argument = string("id").after("ID").optional();
 const SINCE: &str = "0.1.0";
 /// The flags of administrative commands that also work while this node waits for its place in the ring.
 const CHANGES: u16 = ADMIN | LOADING;
-
-/// Whether a `DYN.SET` has an `ID` for a member or a document.
-fn has_id_for_member(arguments: &[Bytes]) -> bool {
-    let is_field = is(&arguments[2], "FIELD");
-    let options = || arguments.windows(2).skip(3);
-    options().any(|pair| is(&pair[0], "ID"))
-        && ((is_field && arguments.len() > 6)
-            || options().any(|pair| is(&pair[0], "CONTEXT") && is_of_document(&pair[1])))
-}
-
-/// Whether a `DYN.DEL` has a `FIELD` or an `ID`.
-fn has_field_or_id(arguments: &[Bytes]) -> bool {
-    arguments.iter().skip(2).step_by(2).any(|name| is(name, "FIELD") || is(name, "ID"))
-}
 
 /// A command whose reply can differ between nodes and between calls.
 const fn reports(name: &'static str, arity: i8, flags: u16) -> Command {
@@ -45,7 +27,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Returns all siblings of a key and their causal context.")
         .takes_arguments(&[KEY, FIELD, R, token("local", "LOCAL").optional()]),
     command("dyn.set", -3, WRITE | DENYOOM, Group::Dynamis)
-        .needs_level(Level::V8, has_id_for_member)
         .emits(b'$', "set")
         .one_key(&["OW", "update"])
         .categories(&["string"])
@@ -55,7 +36,6 @@ pub(super) const COMMANDS: &[Command] = &[
         )
         .takes_arguments(&[KEY, FIELD, string("value"), CONTEXT, W, one_of("expiration", &EXPIRATION).optional(), ID]),
     command("dyn.del", -2, WRITE, Group::Dynamis)
-        .needs_level(Level::V8, has_field_or_id)
         .one_key(&["RM", "delete"])
         .categories(&["keyspace"])
         .help(
@@ -64,7 +44,6 @@ pub(super) const COMMANDS: &[Command] = &[
         )
         .takes_arguments(&[KEY, FIELD, CONTEXT, W, ID]),
     reports("dyn.siblings", -2, READONLY)
-        .needs_level(Level::V8, |_| true)
         .costs("O(N) in the number of examined keys")
         .categories(&["keyspace"])
         .help(SINCE, "Iterates over the keys and fields that have siblings.")
@@ -141,9 +120,6 @@ pub(super) const COMMANDS: &[Command] = &[
         .help(SINCE, "Gets or sets how many replicas this connection's standard commands wait for.")
         .takes_arguments(&[R, W]),
     command("dyn.database", -2, ADMIN, Group::Dynamis)
-        .needs_level(Level::V8, |arguments| {
-            arguments.get(2).is_some_and(|name| is(name, "FIRST-HOMES") || is(name, "READS"))
-        })
         .help(SINCE, "Gets or sets a database's policy, on all nodes.")
         .takes_arguments(&[
             integer("index"),

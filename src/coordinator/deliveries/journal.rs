@@ -5,14 +5,13 @@
 //!
 //! | name | value |
 //! |---|---|
-//! | `delivery/layout1/` and a [`Pop`] of this node's client | its elements, which release 0.6 would put back too |
+//! | `delivery/layout1/` and a [`Pop`] of this node's client | its elements |
 //! | `pops/1/held/` and any other [`Pop`] | its elements |
 //! | `pops/1/doubt/` and a [`PopId`] | `true`: this node has left the pop's commit in doubt |
 //! | `pops/1/settled/` and a [`PopId`] | the [range](crate::dynamo::settled_pops::Range) that starts there |
-//! | any other name under `delivery/` | elements that release 0.6 or an earlier one has logged |
 
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::dynamo::message::pops::{Pop, PopId};
+use crate::dynamo::message::pops::{OWN_POPS_PREFIX as OWN, Pop, PopId};
 use crate::dynamo::message::transaction::{decode, encode};
 use crate::dynamo::settled_pops::SettledPops;
 use crate::replica::Replica;
@@ -23,8 +22,6 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(super) const LEGACY: &[u8] = b"delivery/";
-const OWN: &[u8] = b"delivery/layout1/";
 const HELD: &[u8] = b"pops/1/held/";
 const DOUBT: &[u8] = b"pops/1/doubt/";
 const SETTLED: &[u8] = b"pops/1/settled/";
@@ -45,8 +42,6 @@ pub(super) struct Journal {
     replica: Arc<Replica>,
     pub held: BTreeMap<PopId, Held>,
     pub settled: SettledPops,
-    /// The names and values of the records of earlier releases.
-    pub legacy: Vec<(Bytes, Bytes)>,
 }
 
 fn name(prefix: &[u8], rest: &impl Serialize) -> Bytes {
@@ -56,9 +51,9 @@ fn name(prefix: &[u8], rest: &impl Serialize) -> Bytes {
 impl Journal {
     /// Reads the records from before a restart.
     pub fn open(replica: &Arc<Replica>) -> Journal {
-        let (held, settled, legacy) = Default::default();
-        let mut journal = Journal { replica: replica.clone(), held, settled, legacy };
-        for prefix in [LEGACY, HELD, DOUBT, SETTLED] {
+        let (held, settled) = Default::default();
+        let mut journal = Journal { replica: replica.clone(), held, settled };
+        for prefix in [OWN, HELD, DOUBT, SETTLED] {
             let scanned = replica.store().scan_meta(prefix, |name, value| {
                 if journal.restore(Bytes::copy_from_slice(name), Bytes::copy_from_slice(value)).is_none() {
                     tracing::warn!("ignored an unreadable record in the journal of pops; check this node's disk");
@@ -77,12 +72,8 @@ impl Journal {
             self.held.insert(pop.id, Held { pop, elements: value, is_in_doubt: false, is_overdue: true, name });
         } else if let Some(id) = name.strip_prefix(DOUBT) {
             self.held.get_mut(&decode::<PopId>(id)?)?.is_in_doubt = !is_broken(Mutation::RestartForgetsPops);
-        } else if let Some(first) = name.strip_prefix(SETTLED) {
-            if !is_broken(Mutation::RestartForgetsPops) {
-                self.settled.restore(decode(first)?, decode(&value)?);
-            }
-        } else {
-            self.legacy.push((name, value));
+        } else if !is_broken(Mutation::RestartForgetsPops) {
+            self.settled.restore(decode(name.strip_prefix(SETTLED)?)?, decode(&value)?);
         }
         Some(())
     }
@@ -132,9 +123,5 @@ impl Journal {
             self.replica.submit(batch, sync, drop);
         }
         held.map(|held| held.pop)
-    }
-
-    pub fn forget_legacy(&self, name: Bytes) {
-        self.replica.submit(self.batch_with(name, None), true, drop);
     }
 }

@@ -89,8 +89,10 @@ pub fn read_without_waiting(
     requests: Vec<data::Request>,
     answer: Responder,
 ) {
+    let is_shared = requests.len() > 1;
     let is_slow = |request: &data::Request| {
         coordinator.replica.is_slow(request)
+            || (is_shared && coordinator.replica.store().unsynced(request.key().as_bytes()).is_some())
             || uncompared(coordinator, std::slice::from_ref(request), false).next().is_some()
     };
     let keys = coordinator.tokens(from, requests.iter().filter(waits).map(data::Request::key));

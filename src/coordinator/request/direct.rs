@@ -167,7 +167,7 @@ impl Dispatch<'_> {
         machine.homes_left_out().for_each(|node| coordinator.replica.note_missed(self.ctx.tag(node), &key));
         machine.applied(me, policy.dw > 0);
         for node in votes.nodes().filter(|node| votes.of(*node) == Vote::Accepted) {
-            machine.applied(node, policy.dw > 1);
+            machine.applied(node, policy.dw > 0);
         }
         sends.retain(|send| send.to != me && votes.of(send.to) == Vote::Refused);
         let stored = match state {

@@ -25,11 +25,12 @@ use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::dynamo::first_home::Generation;
-use crate::dynamo::message::operation::{Operation, OperationKind, Work};
+use crate::dynamo::message::operation::{Operation, OperationKind, Outcome, Work};
 use crate::membership::view::View;
 use crate::peer::link::time_to_move;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::runtime::offload::SLOW_COPY_BYTES;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -136,7 +137,8 @@ impl State {
 }
 
 impl InFlightBatch {
-    /// Starts the operations: runs the local reads and writes, and sends frames to the other nodes.
+    /// Starts the operations: runs the local reads and writes, and sends frames to the other nodes. `unsynced` gets
+    /// the fsyncs that the caller must wait for, on behalf of the operations that this node's copy has decided.
     pub fn start(
         coordinator: &Arc<Coordinator>,
         operations: Vec<Operation>,
@@ -144,7 +146,7 @@ impl InFlightBatch {
         forwarding: Forwarding,
         deadline: Instant,
         (first_homes, avoid): (Assignment, &[NodeTag]),
-        routes: Routes,
+        (routes, unsynced): (Routes, &mut UnsyncedReads),
     ) -> Started {
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
         // The epoch must be entered before anything is read or gets a timestamp.
@@ -184,9 +186,15 @@ impl InFlightBatch {
                 continue;
             }
             let (first_home, overwrites) = (first_homes.of(&operation.key, &view), operation.kind.overwrites());
-            let op = dispatch.begin(at as u32, operation, first_home, forwarding, avoid);
+            let mut op = dispatch.begin(at as u32, operation, first_home, forwarding, avoid);
             if overwrites && at + 1 < count && matches!(op.state, OpState::Get(_) | OpState::GetMetadata(_)) {
                 followers.insert(op.key().clone(), SmallVec::new());
+            }
+            if op.shows_state() {
+                coordinator.replica.store().note_read(unsynced, op.key().as_bytes());
+                if routes.is_shared && only_reads && !std::mem::take(unsynced).is_empty() {
+                    op = Op::over(op.key().clone(), Outcome::Deferred);
+                }
             }
             ops.push(op);
             longest = longest.max(if before > 0 { before } else { coordinator.replica.paged_bytes(ops[at].key()) });

@@ -17,6 +17,7 @@ use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::plain_write::attempts::Event;
 use crate::dynamo::quorum::{Verdict, put};
 use crate::replica::write::Stored;
+use crate::storage::commit::unsynced::NotSynced;
 use crate::storage::error::StorageError;
 use smallvec::SmallVec;
 use std::sync::atomic::Ordering;
@@ -184,6 +185,11 @@ impl Op {
         )
     }
 
+    /// Whether the operation has ended with an outcome that shows its key's state, and has stored nothing.
+    pub fn shows_state(&self) -> bool {
+        matches!(&self.ended, Some(Ended::Outcome(outcome)) if outcome.may_show_state())
+    }
+
     /// Whether the operation has ended without an outcome, and will be planned again.
     pub fn is_planned_again(&self) -> bool {
         !matches!(self.ended, None | Some(Ended::Outcome(_)))
@@ -277,6 +283,15 @@ impl Op {
             OpState::Get(read_op) => read_op.hedge(&self.key, at, ctx, outbound),
             OpState::GetMetadata(read_op) => read_op.hedge(&self.key, at, ctx, outbound),
             _ => 0,
+        }
+    }
+
+    /// Lets a quorum read count this node's copy, or ask another node if the fsync has failed.
+    pub fn own_fsync_ended(&mut self, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        match &mut self.state {
+            OpState::Get(read_op) if !self.decided => read_op.own_fsync_ended(&self.key, at, ctx, outbound),
+            OpState::GetMetadata(read_op) if !self.decided => read_op.own_fsync_ended(&self.key, at, ctx, outbound),
+            _ => {}
         }
     }
 
@@ -398,6 +413,12 @@ pub fn lone_failure(error: &StorageError) -> Failure {
     }
 }
 
+impl From<NotSynced> for Failure {
+    fn from(error: NotSynced) -> Failure {
+        Failure::Storage(error.to_string())
+    }
+}
+
 /// How a write ended, if it has.
 fn written(machine: &put::Put, stored: Option<&mut Stored>, own_error: Option<&str>) -> Option<Outcome> {
     Some(match (machine.verdict(), stored) {
@@ -426,8 +447,8 @@ mod tests {
         let failure = |error: StorageError| {
             let alone =
                 [Candidate { node: 0, home: true, reachable: true, ..Candidate::default() }].into_iter().collect();
-            let needs = put::Thresholds { n: 1, w: 1, dw: 0 };
-            let wanted = put::Wanted { needs, other: None, sloppy: true, has_dead_home: false };
+            let needs = put::Thresholds { n: 1, w: 1 };
+            let wanted = put::Wanted { needs, other: None, sync: false, sloppy: true, has_dead_home: false };
             let (mut machine, _) = put::Put::start(0, alone, wanted).unwrap();
             machine.failed(0, error.is_in_doubt());
             let failure = put_failure(&machine, Some(&error.to_string()));

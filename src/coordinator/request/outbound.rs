@@ -12,6 +12,7 @@ use crate::dynamo::quorum::repair::Repair;
 use crate::dynamo::quorum::{get, put};
 use crate::replica::write::Stored;
 use crate::replica::write::increment::Reading;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use smallvec::SmallVec;
@@ -91,7 +92,7 @@ pub struct Frame {
 /// Everything a step sends, gathered while the lock is held.
 #[derive(Default)]
 pub struct Outbound {
-    /// A frame for each peer. A frame for this node only requests an fsync.
+    /// A frame for each peer.
     pub frames: SmallVec<[(u16, Frame); 2]>,
     /// The reads that have found stale replicas.
     pub repairs: Vec<ReadRepair>,
@@ -105,6 +106,8 @@ pub struct Outbound {
     pub behind: Vec<Behind>,
     /// Operations on collections that must wait for this node or another one to catch up.
     pub catch_ups: Vec<Waiting>,
+    /// The positions of the quorum reads whose local copies are not fsynced yet.
+    pub unsynced: Vec<(u32, UnsyncedReads)>,
 }
 
 impl Outbound {
@@ -117,6 +120,7 @@ impl Outbound {
             && self.ready.is_empty()
             && self.behind.is_empty()
             && self.catch_ups.is_empty()
+            && self.unsynced.is_empty()
     }
 
     /// Whether a peer gets a frame.

@@ -104,15 +104,16 @@ pub fn with_r(policy: Policy, r: Option<u8>) -> Policy {
 /// The thresholds of a write in the ring that serves reads, and in the other ring during a change. `policy` comes from
 /// [`policy`].
 pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> put::Wanted {
-    let needs = |policy: Policy| put::Thresholds { n: policy.n, w: policy.w, dw: policy.dw };
-    let wanted = put::Wanted { needs: needs(policy), other: None, sloppy: policy.sloppy, has_dead_home: false };
+    let needs = |policy: Policy| put::Thresholds { n: policy.n, w: policy.w };
+    let (sync, sloppy) = (policy.dw > 0, policy.sloppy);
+    let wanted = put::Wanted { needs: needs(policy), other: None, sync, sloppy, has_dead_home: false };
     let Some(other) = view.other.as_ref().filter(|_| !is_broken(Mutation::WriteToOneRing)) else { return wanted };
     let (partition, mut has_dead_home) = (view.partition_of(key), false);
     let mut needs_in = |ring: &Ring, policy: Policy| {
         let remaining = remaining(view, ring, ring.homes(partition, policy.n.into()).iter().copied(), policy.sloppy);
         has_dead_home |= remaining.is_some();
         let w = policy.w.min(policy.n).min(remaining.unwrap_or(u8::MAX));
-        needs(Policy { w, dw: policy.dw.min(w), ..policy })
+        needs(Policy { w, ..policy })
     };
     let capped = other.policies[usize::from(key.database())];
     let other = Some(needs_in(&other.ring, Policy { w: w.unwrap_or(capped.w), ..capped }));

@@ -163,6 +163,7 @@ impl Dispatch<'_> {
             known,
             if_behind,
             record: None,
+            unsynced: None,
         });
         if asks.first() == Some(&me) {
             asks.remove(0);
@@ -171,6 +172,7 @@ impl Dispatch<'_> {
                 return Op::over(key, Outcome::Deferred);
             }
             read_op.own = read_op.machine.digest_of(me).unwrap_or(own);
+            read_op.await_own_fsync(&key, at, &self.ctx, &mut self.outbound);
         }
         if read_op.machine.can_hedge() {
             let mut delay = self.hedge_delay(read_op.machine.reachable_homes());

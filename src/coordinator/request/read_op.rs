@@ -7,6 +7,7 @@
 //!   purpose.
 //! - If a stale replica cannot store the result, [another home node](crate::dynamo::quorum::repair) gets it. If none
 //!   can, a sloppy read still answers, and a later read may then return an older state.
+//! - This node's copy counts only once it is fsynced, like any other. If that takes long, the hedge asks a third node.
 //! - Fallback nodes alone never make a key look absent to a Redis command, unless the database is best-effort.
 
 use super::catch_up::CaughtUp;
@@ -25,11 +26,13 @@ use crate::domain::object::value::{Length, Metadata, Value};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data::{Refusal, looking};
 use crate::dynamo::message::operation::{Basis, Failure, LocalOptions, Operation, OperationKind, Outcome};
+use crate::dynamo::quorum::get::OwnCopy;
 use crate::dynamo::quorum::{Verdict, get};
 use crate::replica::Replica;
 use crate::replica::separated_values::Copied;
 use crate::replica::write::increment::Reading;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use bytes::Bytes;
 use std::sync::atomic::Ordering;
 
@@ -59,6 +62,8 @@ pub struct ReadOp<V = Bytes> {
     pub if_behind: Option<u16>,
     /// This node's undecoded record. It is decoded only if a replica's copy differs.
     pub record: Option<Bytes>,
+    /// The fsync that this node's copy is waiting for.
+    pub unsynced: Option<UnsyncedReads>,
 }
 
 #[derive(Debug)]
@@ -357,6 +362,7 @@ impl<V: ReadValue> ReadOp<V> {
             asked += 1;
             if usize::from(node) == ctx.view.me {
                 asks.extend(self.look_here(key, ctx));
+                self.await_own_fsync(key, at, ctx, outbound);
                 continue;
             }
             let frame = outbound.frame(node);
@@ -411,6 +417,25 @@ impl<V: ReadValue> ReadOp<V> {
             }
             Err(refusal) => self.replace(me, Some(refusal)),
         }
+    }
+
+    /// Keeps this node's copy from counting until it is fsynced. A write needs no such wait, because it has its own.
+    pub fn await_own_fsync(&mut self, key: &StorageKey, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        if !matches!(self.purpose, Purpose::Write(_))
+            && self.machine.digest_of(ctx.view.me as u16).is_some()
+            && let Some(unsynced) = ctx.coordinator.replica.store().unsynced(key.as_bytes())
+        {
+            self.machine.set_own_copy(OwnCopy::Syncing);
+            outbound.unsynced.push((at, unsynced.clone()));
+            self.unsynced = Some(unsynced);
+        }
+    }
+
+    /// Handles the end of the fsync that this node's copy was waiting for.
+    pub fn own_fsync_ended(&mut self, key: &StorageKey, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
+        let Some(outcome) = self.unsynced.as_ref().and_then(UnsyncedReads::outcome) else { return };
+        let asks = self.machine.set_own_copy(if outcome.is_ok() { OwnCopy::Counts } else { OwnCopy::Volatile });
+        self.ask(key, asks, at, ctx, outbound);
     }
 
     /// The failure of a read that cannot reach its quorum.

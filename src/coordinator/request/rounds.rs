@@ -15,6 +15,7 @@ use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::plain_write::attempts::{Access, Attempts, Delay, Event, NextRound, Stage};
+use crate::storage::commit::unsynced::UnsyncedReads;
 use foldhash::HashSet;
 use std::sync::Arc;
 use tokio::time::{Instant, sleep};
@@ -122,6 +123,7 @@ impl<'a> Rounds<'a> {
             needs_records: caller.ticket.is_some() && !is_claimed,
             is_shared: false,
         };
+        let mut unsynced = UnsyncedReads::default();
         let started = InFlightBatch::start(
             coordinator,
             operations,
@@ -129,7 +131,7 @@ impl<'a> Rounds<'a> {
             forwarding,
             self.attempts.deadline(),
             (first_homes, &self.attempts.avoid),
-            routes,
+            (routes, &mut unsynced),
         );
         drop(pass);
         let (all_ended, waits) = match started {
@@ -141,7 +143,11 @@ impl<'a> Rounds<'a> {
                 ended
             }
         };
-        self.collect(all_ended, waits)
+        let mut written = self.collect(all_ended, waits);
+        if let Err(error) = unsynced.synced().await {
+            fail_shown(&mut written.0, &error.into());
+        }
+        written
     }
 
     /// Runs a round without other nodes, up to the first operation that has to be repeated. Returns `None` if none has run.
@@ -162,6 +168,7 @@ impl<'a> Rounds<'a> {
                     *outcome = Outcome::Failed(failure.clone());
                 }
             }
+            fail_shown(&mut outcomes, failure);
         }
         let left = (outcomes.len()..operations.len()).map(|at| (at, operations[at].clone(), Stage::Leasing)).collect();
         outcomes.resize(operations.len(), Outcome::Failed(Failure::ClockSpent));
@@ -302,6 +309,16 @@ impl<'a> Rounds<'a> {
             not_started = still.into_iter().map(|(at, operation, stage)| (places[at], operation, stage)).collect();
         }
         (outcomes, waits)
+    }
+}
+
+/// Fails the outcomes that may show a write which has not reached the disk. An edit among them may have taken effect.
+fn fail_shown(outcomes: &mut [Outcome], failure: &Failure) {
+    for outcome in outcomes.iter_mut().filter(|outcome| outcome.may_show_state()) {
+        *outcome = Outcome::Failed(match outcome {
+            Outcome::Edited(_) | Outcome::Sequence(_) => Failure::WriteUnsure { acknowledged: 0, needed: 1 },
+            _ => failure.clone(),
+        });
     }
 }
 

@@ -25,6 +25,7 @@ use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::runtime::env::{poll_once, spawn, yield_to_ready};
+use crate::storage::commit::unsynced::UnsyncedReads;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -235,7 +236,10 @@ impl Coordinator {
         let pass = assigned.as_ref().and_then(|assigned| self.try_admit(assigned.running_here(&operations), caller));
         let (Some(assigned), Some(_pass)) = (assigned, pass) else { return Err(operations) };
         let routes = Routes { may_draft, may_lock: true, needs_records: caller.ticket.is_some(), is_shared: true };
-        match InFlightBatch::start(self, operations, &caller, forwarding, deadline, (assigned, &[]), routes) {
+        // A shared batch has none, because it defers such reads.
+        let unsynced = &mut UnsyncedReads::default();
+        match InFlightBatch::start(self, operations, &caller, forwarding, deadline, (assigned, &[]), (routes, unsynced))
+        {
             Started::Going(batch) => Ok(batch),
             Started::Over(_) => unreachable!("a shared batch keeps its outcomes until they are taken"),
         }

@@ -170,8 +170,10 @@ impl Dispatch<'_> {
                 let others = reading.map_or(OtherCopies::Unread, OtherCopies::Read);
                 let mut op = self.begin_put(at, operation, others, policy, candidates, may_leave);
                 // Even if a command changed nothing, its reply may depend on a write that is still in flight.
+                let store = self.ctx.coordinator.replica.store();
                 if op.has_only_read()
-                    && self.ctx.needs_confirming(op.key(), policy, agreed)
+                    && (self.ctx.needs_confirming(op.key(), policy, agreed)
+                        || store.unsynced(op.key().as_bytes()).is_some())
                     && let Ended::Outcome(outcome) = op.take()
                 {
                     return self.read_again(at, op.key().clone(), Purpose::Confirm(Box::new(outcome)), policy, true);

@@ -1,4 +1,5 @@
 //! Lists and counts this node's keys for the scans of any node, once it has applied the acknowledged transactions.
+//! A result is returned only after the writes that it may show are fsynced.
 
 use crate::coordinator::transaction::participant::Participant;
 use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest};
@@ -23,7 +24,7 @@ impl LocalKeys {
         }
         let replica = self.replica.clone();
         match self.scans.run(move || replica.keys(&request)).await.ok()? {
-            Ok(page) => page,
+            Ok(page) => self.replica.store().all_unsynced().synced().await.ok().and(page),
             Err(error) => {
                 tracing::error!(%error, "could not list keys; asking other nodes instead; check this node's disk");
                 None
@@ -44,10 +45,13 @@ impl LocalKeys {
         let counting = self.replica.large_work.run(0, move || {
             // A count that has to scan the keys sees only committed writes.
             replica.store().read_barrier();
-            count.slots.iter().map(|run| replica.count(*run, count.database)).collect()
+            let counts = count.slots.iter().map(|run| replica.count(*run, count.database)).collect();
+            // The counts show an edit before it has marked its key as unsynced.
+            replica.store().wait_for_edits();
+            counts
         });
         match counting.await {
-            Ok(Ok(counts)) => Some(counts),
+            Ok(Ok(counts)) => self.replica.store().all_unsynced().synced().await.ok().map(|()| counts),
             Ok(Err(error)) => {
                 tracing::error!(%error, "could not count keys; asking other nodes instead; check this node's disk");
                 None

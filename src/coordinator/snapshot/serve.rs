@@ -126,6 +126,7 @@ impl Snapshots {
         }
         let view = self.peers.view();
         let layout = Box::new(self.layout(&view, &replica));
+        self.replica.store().all_unsynced().synced().await.map_err(|error| Obstacle::Storage(error.to_string()))?;
         let (renewed_at, detached) = (Instant::now(), Arc::default());
         self.held.lock().insert(id, LocalSnapshot { replica, layout: layout.clone(), view, renewed_at, detached });
         spawn(self.watch(id, losses));

@@ -24,13 +24,14 @@ use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::census::Census;
 use crate::dynamo::interest::Changes;
-use crate::dynamo::message::operation::Failure;
+use crate::dynamo::message::operation::{Failure, Operation};
 use crate::dynamo::message::publish::Published;
 use crate::dynamo::transaction::receipt::Written;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use foldhash::HashSet;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
@@ -109,9 +110,15 @@ pub(super) struct Alone {
     pub(super) workspace: Option<(Workspace, EpochGuard)>,
     /// Prevents snapshots while the transaction writes in place.
     pub(super) commit_guard: Option<CommitGuard>,
+    /// The earlier writes that the transaction may have read before their fsync.
+    pub(super) unsynced: UnsyncedReads,
 }
 
 impl Alone {
+    fn note_reads(&mut self, replica: &Replica, operations: &[Operation]) {
+        operations.iter().for_each(|operation| replica.store().note_read(&mut self.unsynced, operation.key.as_bytes()));
+    }
+
     fn covers(&self, key: &StorageKey) -> bool {
         self.declared.covers(key.token()) || self.others.1.contains(&key.token())
     }

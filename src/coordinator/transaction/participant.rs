@@ -44,6 +44,7 @@ use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::{Memory, Share};
+use crate::storage::commit::store::Fsync;
 use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -82,8 +83,6 @@ pub struct Participant {
     pub recovered: AtomicU64,
     /// How often a copy has not counted, because an absent node may have a write that this one has lost.
     pub unsure_waits: AtomicU64,
-    /// How often a copy has counted only because the wait for such a node had run out.
-    pub unsure_waits_expired: AtomicU64,
     pub(super) state: Mutex<State>,
     /// Notified when the first group is opened.
     pub(super) opened: Notify,
@@ -124,7 +123,6 @@ impl Participant {
             own_groups: OwnGroups::default(),
             recovered: AtomicU64::new(0),
             unsure_waits: AtomicU64::new(0),
-            unsure_waits_expired: AtomicU64::new(0),
             state: Mutex::default(),
             opened: Notify::new(),
             settled: Notify::new(),
@@ -201,8 +199,12 @@ impl Participant {
 #[derive(Default)]
 struct Boot {
     is_unsure: AtomicBool,
-    /// The boot's ID, and when this node started.
-    start: OnceLock<(Vec<u8>, Instant)>,
+    /// Whether it is unsure, and had acknowledged writes without an fsync.
+    may_lack_writes: AtomicBool,
+    /// The boot's ID, and the number of this incarnation.
+    start: OnceLock<(Vec<u8>, u64)>,
+    /// The `appendfsync` that the operator has chosen last, and the number of its changes. The store may lag behind.
+    fsync: Mutex<(Option<Fsync>, u64)>,
     /// The tokens and databases of the keys that have been compared. An incomplete comparison has an expiry time.
     compared: Mutex<HashMap<(Token, u8), Option<Instant>>>,
     /// Whether most nodes were unsure when this one last asked them.

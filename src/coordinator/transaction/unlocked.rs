@@ -22,7 +22,6 @@ use crate::dynamo::message::operation::Operation;
 use crate::dynamo::message::transaction::{Request, Response};
 use crate::dynamo::transaction::homes::Nodes;
 use crate::membership::view::View;
-use crate::peer::handshake::Level;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::Workspace;
 use crate::storage::commit::paged::deltas::IndexState;
@@ -54,10 +53,7 @@ impl Unlocked {
     /// Returns `None` unless two of a key's three home nodes are certain to meet every write.
     pub fn new(Participant { peers, replica, .. }: &Participant) -> Option<Unlocked> {
         let (_epoch, view) = (replica.in_flight.enter(), peers.view());
-        let is_possible = view.phase == Phase::Stable
-            && view.other.is_none()
-            && !view.has_regions()
-            && peers.membership.all_support(Level::V8);
+        let is_possible = view.phase == Phase::Stable && view.other.is_none() && !view.has_regions();
         is_possible.then(|| Unlocked {
             view,
             _epoch,

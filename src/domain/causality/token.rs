@@ -11,8 +11,6 @@
 //! ..      in the token of a write: that write as one more entry, twice
 //! last 4  CRC32 of all preceding bytes, big-endian
 //! ```
-//!
-//! Release 0.7 reads the repeated entry like any other, so it also replaces the earlier writes of that actor.
 
 use super::{Actor, Context, Dot, Hlc, NodeTag};
 use base64::Engine;
@@ -24,9 +22,6 @@ const ENTRY_BYTES: usize = 24;
 /// A client's write cannot grow an object's context past this number of entries. Merges can, so a token may have twice as
 /// many.
 pub const ENTRIES_MAX: usize = 8192;
-
-/// The [limit](ENTRIES_MAX) of release 0.7, which refuses longer tokens.
-pub const ENTRIES_MAX_BEFORE_V8: usize = 4096;
 
 /// Precedes the token of a JSON document. Base64url has no dot, so no other token starts like this.
 pub const DOCUMENT_PREFIX: &str = "json.";

@@ -12,8 +12,9 @@
 //! It never returns a partly decoded message.
 
 use crate::domain::causality::{Hlc, NodeId, NodeTag};
-use crate::dynamo::message::change::{ChangeReport, Observation, OutageReport, VoteRequest, VoteResponse};
+use crate::dynamo::message::change::{ChangeReport, Observation, VoteRequest, VoteResponse};
 use crate::dynamo::message::data_plane::CONTROL;
+use crate::dynamo::message::operation::Unused;
 use crate::dynamo::message::stability::{Report, RoundProgress};
 use crate::util::codec::body::Body;
 use crate::util::codec::patch::{self, Piece};
@@ -57,10 +58,10 @@ pub enum Control {
     Holding(bool),
     /// The request was not carried out, and nothing changed.
     Refused(Refusal),
-    /// Requests the receiver's wall clock. Release 0.7 sends it on a new link. Answered by [`Control::ClockShows`].
-    Clock,
-    /// The uncorrected wall clock, in Unix milliseconds.
-    ClockShows(u64),
+    /// Unused. It keeps the positions of the later variants.
+    UnusedClock(Unused),
+    /// Unused. It keeps the positions of the later variants.
+    UnusedClockShows(Unused),
     /// Prepares a flush of these databases (bit 0 is database 0) by requesting each node's latest write timestamp in
     /// them. Answered by [`Control::Reached`].
     Reach(u16),
@@ -109,11 +110,11 @@ pub enum Control {
     Unable,
     /// Asks whether a node should be forgotten automatically. Answered by [`Control::Observed`].
     AskOutage,
-    /// An incomplete form of [`Control::Observed`], which release 0.7 may send on a new link. It is ignored.
-    Outage(OutageReport),
+    /// Unused. It keeps the positions of the later variants.
+    UnusedOutage(Unused),
     /// How far the sender's disk has come. It has no response.
     Position(Position),
-    /// Like [`Control::Clock`], but answered by [`Control::TimeIs`].
+    /// Requests the receiver's wall clock. Answered by [`Control::TimeIs`].
     Time,
     /// The uncorrected wall clock, and the time if a majority has settled it, in Unix milliseconds.
     TimeIs(u64, Option<u64>),
@@ -338,9 +339,9 @@ pub enum Refusal {
     /// The responding node is overloaded or stopping.
     #[error("this node cannot handle the message now; nothing changed; retry later")]
     Busy,
-    /// Only release 0.2 sent this. It keeps the positions of the later variants.
-    #[error("a node of release 0.2 has not connected to {0}; nothing changed")]
-    OlderRelease(String),
+    /// Unused. It keeps the positions of the later variants.
+    #[error("unused")]
+    Unused(Unused),
     /// The cluster has split into two.
     #[error(
         "the cluster has split into two since configuration {0} (this happens after FORGET with FORCE on both sides \

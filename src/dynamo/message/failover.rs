@@ -60,9 +60,8 @@ pub enum Request {
     Claim(RequestId),
     /// Offers a draft again. The response is a [`Vote`](crate::dynamo::quorum::draft::Vote).
     Reoffer(Box<Reoffer>),
-    /// Asks the origin of a blocking pop whether it has taken care of the elements. The response is an `Option<bool>`,
-    /// which is `None` if the origin does not know yet. It concerns only pops that have run under release 0.6.
-    IsPopSettled(RequestId),
+    /// Unused. It keeps the positions of the later variants.
+    Unused(super::operation::Unused),
     /// Like [`Request::Reoffer`], for a renewal that must be refused from this Unix millisecond on.
     ReofferUntil(Box<Reoffer>, u64),
 }

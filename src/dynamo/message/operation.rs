@@ -465,6 +465,15 @@ impl Failure {
 }
 
 impl Outcome {
+    /// Whether the outcome may reveal its key's state although the operation has stored nothing.
+    pub fn may_show_state(&self) -> bool {
+        match self {
+            Outcome::Written(_) | Outcome::Counted(_) | Outcome::Raced | Outcome::Deferred => false,
+            Outcome::Failed(failure) => matches!(failure, Failure::WrongType | Failure::NotInteger | Failure::Overflow),
+            _ => true,
+        }
+    }
+
     /// Whether it reports a stored put, or an edit whose result is [`EditResult::Changed`].
     pub fn has_changed(&self) -> bool {
         matches!(self, Outcome::Written(_))

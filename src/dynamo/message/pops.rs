@@ -1,4 +1,4 @@
-//! The messages about elements that a blocking pop has removed, encoded with postcard. They need protocol level 7.
+//! The messages about elements that a blocking pop has removed, encoded with postcard.
 //!
 //! None of them has a response, and any may be lost. A *holder* of elements therefore repeats its inquiry:
 //!
@@ -13,6 +13,9 @@ use super::transaction::{GroupHeader, encode};
 use crate::domain::causality::NodeTag;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
+
+/// The prefix under which a node logs the pops of its own clients.
+pub const OWN_POPS_PREFIX: &[u8] = b"delivery/layout1/";
 
 /// Identifies one attempt of a blocking pop.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

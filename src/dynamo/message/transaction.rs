@@ -46,7 +46,7 @@ pub struct GroupHeader {
     pub includes_first_region: bool,
 }
 
-/// The two flags share the byte in which release 0.5 expects `needs_fsync`.
+/// The two flags share one byte, with `needs_fsync` as its lowest bit.
 impl Serialize for GroupHeader {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let flags = u8::from(self.needs_fsync) | u8::from(self.includes_first_region) << 1;
@@ -239,8 +239,8 @@ pub enum Request {
     ProposeRecorded(GroupHeader, Arc<[Write]>, bool, Arc<[Record]>),
     /// Asks the node to grant no more locks to the groups that these executors have started so far.
     Bar(Vec<NodeTag>),
-    /// Only release 0.7 sends this. It is declined, and the executor then locks its keys first.
-    LockAndPropose(Box<Conditional>),
+    /// Unused. It keeps the positions of the later variants.
+    Unused(super::operation::Unused),
     /// Asks a home node to expand a group's [patches](Write::patch), and to log the results until the group ends.
     Stage(GroupHeader, Vec<Write>),
     /// Asks for the write that a patch stands for. A node that lacks it responds [`Response::NoVote`], or
@@ -339,19 +339,6 @@ pub struct SecondOffers {
     pub cutoff_ms: u64,
 }
 
-/// The proposal of a group that an executor of release 0.7 has locked only at its own node.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub struct Conditional {
-    pub group: GroupHeader,
-    /// Every key of the group, with the digest of the executor's copy.
-    pub bases: Vec<(StorageKey, Digest)>,
-    /// When the executor locked them, in Unix milliseconds. The group may have found anything live that expired later.
-    pub locked_ms: u64,
-    pub writes: Arc<[Write]>,
-    /// The forwarded requests that take effect with them.
-    pub records: Arc<[Record]>,
-}
-
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Response {
     /// The request was carried out, or the answer is yes.
@@ -395,10 +382,10 @@ pub enum Response {
     /// too old to get them.
     Declined,
     /// The node holds the lock, but its grant does not count: it may have lost writes or votes, and could not compare its
-    /// copies with enough others. Release 0.6 reads this as [`Response::Refused`].
+    /// copies with enough others.
     Uncompared,
     /// Like [`Response::Promised`] without a decision, from an acceptor that may have lost one in a power failure. The
-    /// flag says that it is still waiting for absent nodes. This needs protocol level 7.
+    /// flag is always set, which makes a node of release 0.8 wait for the absent acceptors too.
     UnsurePromise(bool),
     /// The node's vote on a draft.
     Voted(Vote),

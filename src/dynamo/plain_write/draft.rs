@@ -125,11 +125,11 @@ impl Draft {
         self.votes.count(Vote::Accepted) + u8::from(self.is_stored)
     }
 
-    /// Whether an operation with these quorums can get its reply. With DW 1, only this node fsyncs the draft.
-    pub fn satisfies(&self, w: u8, dw: u8) -> bool {
+    /// Whether an operation with this write quorum can get its reply.
+    pub fn satisfies(&self, w: u8) -> bool {
         match self.effect {
             Effect::None => self.acknowledged() > 0,
-            _ => self.acknowledged() >= w && (dw != 1 || self.is_stored),
+            _ => self.acknowledged() >= w,
         }
     }
 
@@ -236,12 +236,12 @@ mod tests {
     #[test]
     fn each_operation_waits_only_for_its_own_quorum() {
         let mut draft = offered(Effect::Computes, &[Vote::Accepted]);
-        assert!(!draft.satisfies(2, 0));
+        assert!(!draft.satisfies(2));
         assert!(!draft.step(Event::Stored(true)).replicates);
-        assert!(draft.satisfies(2, 1) && !draft.satisfies(3, 0));
+        assert!(draft.satisfies(2) && !draft.satisfies(3));
         assert!(draft.step(Event::Voted(1, Vote::Unknown)).replicates);
         let unstored = offered(Effect::Computes, &[Vote::Accepted; 2]);
-        assert!(unstored.satisfies(2, 0) && !unstored.satisfies(2, 1));
+        assert!(unstored.satisfies(2));
     }
 
     #[test]

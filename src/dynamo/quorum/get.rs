@@ -37,6 +37,16 @@ enum State {
     Damaged,
 }
 
+/// Whether the coordinator's own response counts toward the quorum.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OwnCopy {
+    Counts,
+    /// It counts once it is fsynced. A power failure could otherwise leave the result on too few disks.
+    Syncing,
+    /// Its fsync has failed.
+    Volatile,
+}
+
 /// Nodes to ask.
 pub type Asks = SmallVec<[u16; 4]>;
 
@@ -81,6 +91,7 @@ pub struct Get<V = Bytes> {
     used_fallbacks: bool,
     needs_home: bool,
     me: u16,
+    own: OwnCopy,
 }
 
 impl<V: Value> Get<V> {
@@ -101,6 +112,7 @@ impl<V: Value> Get<V> {
             used_fallbacks: false,
             needs_home: false,
             me,
+            own: OwnCopy::Counts,
         };
         let mut asks = Asks::new();
         let mine = get.candidates.iter().position(|candidate| candidate.node == me && get.may_ask(candidate));
@@ -137,6 +149,13 @@ impl<V: Value> Get<V> {
                 self.take(Some(object));
             }
         }
+    }
+
+    /// Records whether the coordinator's copy, which it has read, is on disk. Returns the nodes to ask instead.
+    pub fn set_own_copy(&mut self, own: OwnCopy) -> Asks {
+        assert!(self.digest_of(self.me).is_some(), "the coordinator has read its copy");
+        self.own = own;
+        if own == OwnCopy::Volatile { self.ask_more() } else { Asks::new() }
     }
 
     /// Counts a response whose content, such as a list of keys or a number, is not merged here.
@@ -276,14 +295,15 @@ impl<V: Value> Get<V> {
 
     /// The status of the read.
     pub fn verdict(&self) -> Verdict {
-        let answered = self.answers();
+        let answered = self.durable_answers();
         if self.lacks_home() {
             let is_awaited = |(candidate, state): (&Candidate, &State)| candidate.home && *state == State::Asked;
             if !self.candidates.iter().zip(&self.states).any(is_awaited) {
                 return Verdict::Lost;
             }
         }
-        let open = self.states.iter().filter(|state| **state == State::Asked).count();
+        let asked = self.states.iter().filter(|state| **state == State::Asked).count();
+        let open = asked + usize::from(self.own == OwnCopy::Syncing);
         match usize::from(self.wanted.r) {
             r if usize::from(answered) >= r && !self.lacks_home() => Verdict::Won,
             r if usize::from(answered) + open < r => Verdict::Lost,
@@ -298,7 +318,11 @@ impl<V: Value> Get<V> {
     /// The number of responses that count towards the quorum. It is 0 while a required response from a home node is
     /// missing.
     pub fn valid_answers(&self) -> u8 {
-        if self.lacks_home() { 0 } else { self.answers() }
+        if self.lacks_home() { 0 } else { self.durable_answers() }
+    }
+
+    fn durable_answers(&self) -> u8 {
+        self.answers() - u8::from(self.own != OwnCopy::Counts)
     }
 
     /// The digest of a node's response, if it has responded. With R = 1, this is the default digest.
@@ -348,7 +372,8 @@ impl<V: Value> Get<V> {
     pub fn repair(&self, stale: &[u16], is_monotonic: bool) -> Repair {
         let homes = || self.candidates.iter().zip(&self.states).filter(|(candidate, _)| candidate.home);
         let others = || homes().filter(|(home, _)| !stale.contains(&home.node));
-        let holders = others().filter(|(_, state)| matches!(state, State::Answered(_))).count();
+        let is_durable = |home: &Candidate| home.node != self.me || self.own == OwnCopy::Counts;
+        let holders = others().filter(|(home, state)| matches!(state, State::Answered(_)) && is_durable(home)).count();
         let spares = others().filter(|(home, state)| home.reachable && !matches!(state, State::Answered(_)));
         Repair {
             missing: if is_monotonic { homes().count().div_ceil(2).saturating_sub(holders) } else { 0 },
@@ -391,7 +416,8 @@ impl<V: Value> Get<V> {
     /// Asks candidates in order until R responses have arrived or are outstanding.
     fn ask_more(&mut self) -> Asks {
         let on_the_way = |state: &&State| matches!(state, State::Asked | State::Answered(_));
-        let mut missing = usize::from(self.wanted.r).saturating_sub(self.states.iter().filter(on_the_way).count());
+        let expected = self.states.iter().filter(on_the_way).count() - usize::from(self.own == OwnCopy::Volatile);
+        let mut missing = usize::from(self.wanted.r).saturating_sub(expected);
         let mut asks = Asks::new();
         for at in 0..self.candidates.len() {
             if missing > 0 && self.is_spare(at) {

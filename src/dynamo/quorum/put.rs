@@ -1,5 +1,5 @@
-//! The write quorum (Dynamo paper §4.5). A write is sent to all N replicas and succeeds when W have acknowledged it, DW
-//! of them durably. During a ring change it is sent to the home nodes of both rings and must meet these thresholds in
+//! The write quorum (Dynamo paper §4.5). A write is sent to all N replicas and succeeds when W have acknowledged it.
+//! During a ring change it is sent to the home nodes of both rings and must meet these thresholds in
 //! each ring. A node that is a home node in both rings counts in both.
 
 use super::{Candidate, Candidates, Ring, TooFew, Verdict, countable};
@@ -10,8 +10,6 @@ use smallvec::SmallVec;
 pub struct Thresholds {
     pub n: u8,
     pub w: u8,
-    /// How many of the W must have fsynced.
-    pub dw: u8,
 }
 
 /// The parameters of a write.
@@ -21,6 +19,8 @@ pub struct Wanted {
     pub needs: Thresholds,
     /// The thresholds in the other ring, during a ring change.
     pub other: Option<Thresholds>,
+    /// Whether a replica must fsync the write before it counts, whatever its `appendfsync` is.
+    pub sync: bool,
     /// Whether fallbacks count.
     pub sloppy: bool,
     /// Whether a home node was declared dead. Its fallback node has usually become a home node of the next ring. So that
@@ -45,25 +45,12 @@ pub type Sends = SmallVec<[Send; 4]>;
 enum State {
     /// The write has not been sent to this node.
     Idle,
-    /// Sent but not acknowledged yet. `sync` says whether an fsync was requested.
-    Sent { sync: bool },
+    /// Sent but not acknowledged yet.
+    Sent,
     /// Acknowledged.
-    Applied(Disk),
+    Applied,
     /// Refused, unreachable, or too late to wait for.
     Failed,
-}
-
-/// The durability of an acknowledged copy.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Disk {
-    /// Not asked to fsync.
-    Unasked,
-    /// Asked to fsync after it had applied the write. The response is outstanding.
-    Asked,
-    /// Fsynced.
-    Durable,
-    /// The fsync failed or timed out, and is not retried. The copy still counts towards W.
-    Volatile,
 }
 
 /// The quorum machine of one write. A home node's copy goes to a second fallback node only after the first has failed.
@@ -97,28 +84,21 @@ impl Put {
         let meant = candidates.iter().map(|_| None).collect();
         let mut put = Put { candidates, states, meant, wanted, unsure: false };
         let mut sends = Sends::new();
-        let mut syncs = wanted.dw();
-        let mut fsync = || {
-            let sync = syncs > 0;
-            syncs = syncs.saturating_sub(1);
-            sync
-        };
-        // The coordinator comes first, because a local fsync needs no round trip.
         let mine = put.position(me);
         let own_home = mine.and_then(|at| if put.candidates[at].is_home() { None } else { put.first_orphan() });
-        mine.iter().for_each(|at| put.send(*at, own_home, fsync(), &mut sends));
+        mine.iter().for_each(|at| put.send(*at, own_home, &mut sends));
         for at in 0..put.candidates.len() {
             let candidate = put.candidates[at];
             if candidate.is_home() && candidate.node != me {
                 if candidate.reachable {
-                    put.send(at, None, fsync(), &mut sends);
+                    put.send(at, None, &mut sends);
                 } else {
                     put.states[at] = State::Failed;
                 }
             }
         }
         if wanted.sloppy {
-            put.place_orphans(&mut sends, &mut fsync);
+            put.place_orphans(&mut sends);
         }
         Ok((put, sends))
     }
@@ -128,31 +108,28 @@ impl Put {
         Put::start(me, self.candidates, self.wanted)
     }
 
-    /// A replica has applied the write.
+    /// A replica has applied the write. Returns the sends to a fallback node, if it should have fsynced it but has not.
     pub fn applied(&mut self, node: u16, durable: bool) -> Sends {
-        let Some(at) = self.position(node) else { return Sends::new() };
-        self.states[at] = match self.states[at] {
-            _ if durable => State::Applied(Disk::Durable),
-            State::Applied(disk) => State::Applied(disk),
-            _ => State::Applied(Disk::Unasked),
-        };
-        self.ask_durable()
+        if self.wanted.sync && !durable {
+            return self.failed(node, true);
+        }
+        if let Some(at) = self.position(node) {
+            self.states[at] = State::Applied;
+        }
+        Sends::new()
     }
 
     /// Handles a refusal, a broken link or a timeout. `sent` means that the replica may have applied the write anyway.
     pub fn failed(&mut self, node: u16, sent: bool) -> Sends {
         let Some(at) = self.position(node) else { return Sends::new() };
-        match self.states[at] {
-            State::Applied(Disk::Durable) => {}
-            State::Applied(_) => self.states[at] = State::Applied(Disk::Volatile),
-            _ => self.states[at] = State::Failed,
+        if self.states[at] != State::Applied {
+            self.states[at] = State::Failed;
         }
         self.unsure |= sent;
         let mut sends = Sends::new();
         if self.wanted.sloppy {
-            self.place_orphans(&mut sends, &mut || false);
+            self.place_orphans(&mut sends);
         }
-        sends.extend(self.ask_durable());
         sends
     }
 
@@ -164,7 +141,7 @@ impl Put {
             let Some(at) = self.position(home) else { continue };
             if !self.candidates[at].reachable && is_reachable(home) {
                 self.candidates[at].reachable = true;
-                self.send(at, None, false, &mut sends);
+                self.send(at, None, &mut sends);
             }
         }
         sends
@@ -173,10 +150,7 @@ impl Put {
     /// The send to repeat for a node that could not apply what it received.
     pub fn send_again(&self, node: u16) -> Option<Send> {
         let at = self.position(node)?;
-        match self.states[at] {
-            State::Sent { sync } => Some(Send { to: node, home: self.meant[at], sync }),
-            _ => None,
-        }
+        (self.states[at] == State::Sent).then(|| Send { to: node, home: self.meant[at], sync: self.wanted.sync })
     }
 
     /// The status of the write.
@@ -192,15 +166,11 @@ impl Put {
 
     fn verdict_in(&self, ring: Ring, needs: Thresholds) -> Verdict {
         let applied = self.count(ring, is_applied);
-        // Most writes need no durable copy, so the count is skipped.
-        let lacks_durable = needs.dw > 0 && self.durable(ring) < needs.dw;
-        if applied >= needs.w && !lacks_durable {
+        if applied >= needs.w {
             return Verdict::Won;
         }
-        let open = self.count(ring, |state| matches!(state, State::Sent { .. }));
-        // A replica that has not responded yet can still be asked to fsync afterwards.
-        let can_last = !lacks_durable || self.durable(ring).saturating_add(self.may_sync(ring)) >= needs.dw;
-        if applied.saturating_add(open) < needs.w || !can_last { Verdict::Lost } else { Verdict::Pending }
+        let open = self.count(ring, |state| *state == State::Sent);
+        if applied.saturating_add(open) < needs.w { Verdict::Lost } else { Verdict::Pending }
     }
 
     /// The number of acknowledgements that count. During a ring change, it refers to the ring that is furthest from its
@@ -234,13 +204,13 @@ impl Put {
 
     /// Whether a replica other than the acknowledging ones may have applied the write.
     pub fn unsure(&self) -> bool {
-        let is_open = |ring| self.count(ring, |state| matches!(state, State::Sent { .. })) > 0;
+        let is_open = |ring| self.count(ring, |state| *state == State::Sent) > 0;
         self.unsure || self.wanted.rings().any(|(ring, _)| is_open(ring))
     }
 
     /// Whether every copy sent has been answered, or given up.
     pub fn all_answered(&self) -> bool {
-        !self.states.iter().any(|state| matches!(state, State::Sent { .. }))
+        !self.states.contains(&State::Sent)
     }
 
     /// W in the ring that [`Put::acknowledged`] refers to.
@@ -277,21 +247,6 @@ impl Put {
         nodes.position(|(node, state)| !node.is_home() && node.reachable && *state == State::Idle)
     }
 
-    fn durable(&self, ring: Ring) -> u8 {
-        self.count(ring, |state| matches!(state, State::Applied(Disk::Durable)))
-    }
-
-    /// The number of replicas with an outstanding fsync request.
-    fn syncing(&self, ring: Ring) -> u8 {
-        self.count(ring, |state| matches!(state, State::Sent { sync: true } | State::Applied(Disk::Asked)))
-    }
-
-    /// The number of replicas that may still acknowledge an fsync.
-    fn may_sync(&self, ring: Ring) -> u8 {
-        let may = |state: &State| matches!(state, State::Sent { .. } | State::Applied(Disk::Asked | Disk::Unasked));
-        self.count(ring, may)
-    }
-
     /// Counts nodes that may count towards the quorum of a ring.
     fn count(&self, ring: Ring, of: impl Fn(&State) -> bool) -> u8 {
         let nodes = self.states.iter().enumerate().filter(|(at, state)| of(state) && self.counts(*at, ring));
@@ -319,10 +274,10 @@ impl Put {
         self.candidates.iter().position(|candidate| candidate.node == node)
     }
 
-    fn send(&mut self, at: usize, home: Option<u16>, sync: bool, sends: &mut Sends) {
-        self.states[at] = State::Sent { sync };
+    fn send(&mut self, at: usize, home: Option<u16>, sends: &mut Sends) {
+        self.states[at] = State::Sent;
         self.meant[at] = home;
-        sends.push(Send { to: self.candidates[at].node, home, sync });
+        sends.push(Send { to: self.candidates[at].node, home, sync: self.wanted.sync });
     }
 
     /// The first unreachable home node that needs a fallback node.
@@ -361,30 +316,11 @@ impl Put {
     }
 
     /// Sends the copy of each failed home node to the next unused, reachable fallback node.
-    fn place_orphans(&mut self, sends: &mut Sends, fsync: &mut impl FnMut() -> bool) {
+    fn place_orphans(&mut self, sends: &mut Sends) {
         for home in self.orphans() {
             let Some(at) = self.unused_fallback() else { return };
-            self.send(at, Some(home), fsync(), sends);
+            self.send(at, Some(home), sends);
         }
-    }
-
-    /// Asks more replicas to fsync if those that were asked first can no longer reach DW.
-    fn ask_durable(&mut self) -> Sends {
-        let mut sends = Sends::new();
-        if self.wanted.dw() == 0 {
-            return sends;
-        }
-        for (ring, needs) in self.wanted.rings() {
-            let mut missing = needs.dw.saturating_sub(self.durable(ring).saturating_add(self.syncing(ring)));
-            for at in 0..self.states.len() {
-                if missing > 0 && self.states[at] == State::Applied(Disk::Unasked) && self.counts(at, ring) {
-                    self.states[at] = State::Applied(Disk::Asked);
-                    sends.push(Send { to: self.candidates[at].node, home: self.meant[at], sync: true });
-                    missing -= 1;
-                }
-            }
-        }
-        sends
     }
 }
 
@@ -410,15 +346,10 @@ impl Wanted {
     fn shares_fallbacks(&self) -> bool {
         self.sloppy && self.has_dead_home
     }
-
-    /// The higher DW of the two rings.
-    fn dw(&self) -> u8 {
-        self.needs.dw.max(self.other.map_or(0, |needs| needs.dw))
-    }
 }
 
 fn is_applied(state: &State) -> bool {
-    matches!(state, State::Applied(_))
+    *state == State::Applied
 }
 
 #[cfg(test)]
@@ -427,19 +358,19 @@ mod tests {
     use crate::dynamo::quorum::candidates;
     use proptest::prelude::*;
 
-    fn wanted(w: u8, dw: u8, sloppy: bool) -> Wanted {
-        Wanted { needs: Thresholds { n: 3, w, dw }, other: None, sloppy, has_dead_home: false }
+    fn wanted(w: u8, sloppy: bool) -> Wanted {
+        Wanted { needs: Thresholds { n: 3, w }, other: None, sync: false, sloppy, has_dead_home: false }
     }
 
     /// As [`wanted`] in both rings.
-    fn wanted_in_both(w: u8, dw: u8, sloppy: bool) -> Wanted {
-        Wanted { other: Some(Thresholds { n: 3, w, dw }), ..wanted(w, dw, sloppy) }
+    fn wanted_in_both(w: u8, sloppy: bool) -> Wanted {
+        Wanted { other: Some(Thresholds { n: 3, w }), ..wanted(w, sloppy) }
     }
 
     #[test]
     fn a_home_node_of_the_next_ring_counts_once_for_a_dead_one() {
-        let wanted = |sloppy| Wanted { has_dead_home: true, ..wanted_in_both(2, 0, sloppy) };
-        assert!(Put::start(0, candidates("BhhOO"), wanted_in_both(2, 0, true)).is_err());
+        let wanted = |sloppy| Wanted { has_dead_home: true, ..wanted_in_both(2, sloppy) };
+        assert!(Put::start(0, candidates("BhhOO"), wanted_in_both(2, true)).is_err());
         assert!(Put::start(0, candidates("BhhOO"), wanted(false)).is_err());
         let (mut put, _) = Put::start(0, candidates("BhhOO"), wanted(true)).unwrap();
         put.applied(0, false);
@@ -453,7 +384,7 @@ mod tests {
 
     #[test]
     fn a_learner_gets_the_write_but_counts_only_for_wait() {
-        let (mut put, sends) = Put::start(0, candidates("HHDL"), wanted(2, 0, true)).unwrap();
+        let (mut put, sends) = Put::start(0, candidates("HHDL"), wanted(2, true)).unwrap();
         put.applied(0, false);
         put.applied(3, false);
         assert_eq!((sends.len(), put.verdict(), put.copies()), (4, Verdict::Pending, 2));
@@ -463,7 +394,7 @@ mod tests {
 
     #[test]
     fn local_fallback_nodes_do_not_pass_for_a_distant_copy() {
-        let (mut put, _) = Put::start(0, candidates("HhdLFF"), wanted(2, 0, true)).unwrap();
+        let (mut put, _) = Put::start(0, candidates("HhdLFF"), wanted(2, true)).unwrap();
         for node in [0, 4, 5] {
             put.applied(node, false);
         }
@@ -474,7 +405,7 @@ mod tests {
 
     #[test]
     fn another_region_gets_no_hint_while_the_local_home_nodes_are_enough() {
-        let (mut put, sends) = Put::start(0, candidates("HHdlFFF"), wanted(2, 0, true)).unwrap();
+        let (mut put, sends) = Put::start(0, candidates("HHdlFFF"), wanted(2, true)).unwrap();
         assert_eq!((sends.len(), Vec::from_iter(put.homes_left_out())), (2, vec![2, 3]));
         assert_eq!(put.failed(1, true)[..], [send(4, Some(1), false), send(5, Some(2), false)]);
     }
@@ -483,7 +414,7 @@ mod tests {
     fn a_full_link_is_used_only_if_the_quorum_needs_it() {
         for (before, after) in [("HHDL", "HHdl"), ("HhDL", "HhDL")] {
             let mut nodes = candidates(before);
-            wanted(2, 0, true).avoid_full_links(&mut nodes, |node| node >= 2);
+            wanted(2, true).avoid_full_links(&mut nodes, |node| node >= 2);
             assert_eq!(nodes, candidates(after));
         }
     }
@@ -494,7 +425,7 @@ mod tests {
 
     #[test]
     fn a_write_goes_to_all_home_nodes_and_succeeds_at_w_acknowledgements() {
-        let (mut put, sends) = Put::start(1, candidates("HHHF"), wanted(2, 0, true)).unwrap();
+        let (mut put, sends) = Put::start(1, candidates("HHHF"), wanted(2, true)).unwrap();
         assert_eq!(sends.as_slice(), [send(1, None, false), send(0, None, false), send(2, None, false)]);
         assert_eq!(put.verdict(), Verdict::Pending);
         put.applied(1, false);
@@ -509,18 +440,18 @@ mod tests {
 
     #[test]
     fn only_a_sloppy_quorum_replaces_an_unreachable_home_node() {
-        let (_, sends) = Put::start(0, candidates("HhHFF"), wanted(2, 0, true)).unwrap();
+        let (_, sends) = Put::start(0, candidates("HhHFF"), wanted(2, true)).unwrap();
         assert_eq!(sends.as_slice(), [send(0, None, false), send(2, None, false), send(3, Some(1), false)]);
-        let (put, sends) = Put::start(0, candidates("HhHFF"), wanted(2, 0, false)).unwrap();
+        let (put, sends) = Put::start(0, candidates("HhHFF"), wanted(2, false)).unwrap();
         assert_eq!(sends.as_slice(), [send(0, None, false), send(2, None, false)]);
         assert_eq!(put.verdict(), Verdict::Pending);
-        let few = Put::start(0, candidates("HhhFF"), wanted(2, 0, false)).err();
+        let few = Put::start(0, candidates("HhhFF"), wanted(2, false)).err();
         assert_eq!(few, Some(TooFew { reachable: 1, needed: 2 }));
     }
 
     #[test]
     fn a_fallback_node_replaces_a_home_node_that_fails_during_the_write() {
-        let (mut put, _) = Put::start(0, candidates("HHHFF"), wanted(3, 0, true)).unwrap();
+        let (mut put, _) = Put::start(0, candidates("HHHFF"), wanted(3, true)).unwrap();
         put.applied(0, false);
         assert_eq!(put.failed(1, true).as_slice(), [send(3, Some(1), false)]);
         assert_eq!(put.failed(1, true).as_slice(), [], "once");
@@ -533,7 +464,7 @@ mod tests {
 
     #[test]
     fn a_returning_home_node_rescues_a_write_after_another_has_failed() {
-        let (mut put, _) = Put::start(0, candidates("HhH"), wanted(2, 0, true)).unwrap();
+        let (mut put, _) = Put::start(0, candidates("HhH"), wanted(2, true)).unwrap();
         put.applied(0, false);
         assert_eq!(put.failed(2, true).as_slice(), []);
         assert_eq!(put.verdict(), Verdict::Lost);
@@ -543,32 +474,30 @@ mod tests {
         assert_eq!(put.verdict(), Verdict::Pending);
         put.failed(1, false);
         assert_eq!(put.reach_again(|_| true).as_slice(), [], "once");
-        let (mut put, _) = Put::start(0, candidates("HhHF"), wanted(3, 0, true)).unwrap();
+        let (mut put, _) = Put::start(0, candidates("HhHF"), wanted(3, true)).unwrap();
         put.failed(2, false);
         assert_eq!(put.reach_again(|_| true).as_slice(), [], "a fallback node already counts for that home node");
     }
 
     #[test]
     fn two_fallback_nodes_never_count_for_the_same_home_node() {
-        let (mut put, sends) = Put::start(1, candidates("HHhFF"), wanted(3, 0, true)).unwrap();
+        let (mut put, sends) = Put::start(1, candidates("HHhFF"), wanted(3, true)).unwrap();
         assert_eq!(sends.as_slice(), [send(1, None, false), send(0, None, false), send(3, Some(2), false)]);
         assert_eq!(put.failed(0, true).as_slice(), [send(4, Some(0), false)], "node 4 replaces home node 0");
-        let (mut put, sends) = Put::start(0, candidates("HhhFFF"), wanted(3, 1, true)).unwrap();
+        let (mut put, sends) = Put::start(0, candidates("HhhFFF"), wanted(3, true)).unwrap();
         assert_eq!(sends[1..], [send(3, Some(1), false), send(4, Some(2), false)]);
         assert_eq!(put.failed(3, true).as_slice(), [send(5, Some(1), false)], "node 5 replaces fallback node 3");
-        put.applied(4, false);
-        assert_eq!(put.failed(0, false).as_slice(), [send(4, Some(2), true)], "the fsync request keeps the hint");
     }
 
     #[test]
     fn a_coordinating_fallback_node_replaces_a_home_node_that_is_down() {
-        let (_, sends) = Put::start(3, candidates("hhhF"), wanted(1, 0, true)).unwrap();
+        let (_, sends) = Put::start(3, candidates("hhhF"), wanted(1, true)).unwrap();
         assert_eq!(sends.as_slice(), [send(3, Some(0), false)]);
     }
 
     #[test]
     fn a_write_fails_as_soon_as_its_quorum_is_out_of_reach() {
-        let (mut put, _) = Put::start(0, candidates("HHH"), wanted(2, 0, true)).unwrap();
+        let (mut put, _) = Put::start(0, candidates("HHH"), wanted(2, true)).unwrap();
         put.applied(0, false);
         put.failed(1, false);
         assert_eq!(put.verdict(), Verdict::Pending);
@@ -579,31 +508,19 @@ mod tests {
     }
 
     #[test]
-    fn the_coordinator_is_asked_to_fsync_before_the_other_replicas() {
-        let (mut put, sends) = Put::start(0, candidates("HHH"), wanted(2, 1, true)).unwrap();
-        assert_eq!(sends.as_slice(), [send(0, None, true), send(1, None, false), send(2, None, false)]);
-        assert!(put.applied(1, false).is_empty());
-        assert!(put.applied(2, false).is_empty());
-        assert_eq!(put.verdict(), Verdict::Pending, "two replicas have the write, but neither has fsynced it");
-        assert_eq!(put.failed(0, false).as_slice(), [send(1, None, true)]);
-        assert_eq!(put.verdict(), Verdict::Pending);
-        put.applied(1, true);
+    fn a_durable_write_counts_only_the_replicas_that_have_fsynced_it() {
+        let (mut put, sends) = Put::start(0, candidates("HHHF"), Wanted { sync: true, ..wanted(2, true) }).unwrap();
+        assert_eq!(sends.as_slice(), [send(0, None, true), send(1, None, true), send(2, None, true)]);
+        assert!(put.applied(0, true).is_empty());
+        assert_eq!(put.applied(1, false).as_slice(), [send(3, Some(1), true)]);
+        assert_eq!(put.verdict(), Verdict::Pending, "two replicas have the write, but only one has fsynced it");
+        put.applied(2, true);
         assert_eq!(put.verdict(), Verdict::Won);
-    }
-
-    #[test]
-    fn a_failed_fsync_moves_to_the_next_replica_until_none_is_left() {
-        let wanted = Wanted { needs: Thresholds { n: 2, w: 1, dw: 1 }, ..wanted(1, 1, false) };
-        let (mut put, _) = Put::start(0, candidates("HH"), wanted).unwrap();
-        put.applied(1, false);
-        assert_eq!(put.failed(0, false).as_slice(), [send(1, None, true)]);
-        assert!(put.failed(1, false).is_empty(), "a failed fsync is not retried");
-        assert_eq!((put.verdict(), put.acknowledged()), (Verdict::Lost, 1));
     }
 
     /// The verdict after the candidates at these positions in `spec` have acknowledged.
     fn stands(spec: &str, w: u8, acknowledged: &[u16]) -> Verdict {
-        let (mut put, sends) = Put::start(0, candidates(spec), wanted_in_both(w, 0, false)).unwrap();
+        let (mut put, sends) = Put::start(0, candidates(spec), wanted_in_both(w, false)).unwrap();
         let homes = spec.chars().filter(|letter| *letter != 'F').count();
         assert_eq!(sends.len(), homes, "each home node of either ring gets the write once");
         acknowledged.iter().for_each(|node| drop(put.applied(*node, false)));
@@ -625,16 +542,15 @@ mod tests {
 
     #[test]
     fn each_ring_has_its_own_thresholds() {
-        let wanted = Wanted { other: Some(Thresholds { n: 2, w: 2, dw: 1 }), ..wanted(2, 0, false) };
+        let wanted = Wanted { other: Some(Thresholds { n: 2, w: 2 }), ..wanted(2, false) };
         // The home nodes change from a, b and c to a and x.
         let (mut put, _) = Put::start(1, candidates("BHHO"), wanted).unwrap();
         put.applied(1, true);
         put.applied(2, true);
         assert_eq!((put.verdict(), put.acknowledged(), put.needed()), (Verdict::Pending, 0, 2));
         put.applied(0, false);
-        assert_eq!(put.applied(3, false).as_slice(), [], "a has been asked to fsync");
-        assert_eq!(put.verdict(), Verdict::Pending, "b's fsync counts in one ring only");
-        put.applied(0, true);
+        assert_eq!(put.verdict(), Verdict::Pending);
+        put.applied(3, false);
         assert_eq!(put.verdict(), Verdict::Won);
         let few = Put::start(1, candidates("BHHo"), wanted).err();
         assert_eq!(few, Some(TooFew { reachable: 1, needed: 2 }), "the other ring cannot have enough");
@@ -643,7 +559,7 @@ mod tests {
     #[test]
     fn a_fallback_node_counts_in_the_ring_of_the_node_that_it_replaces() {
         // The home nodes change from a, b and c to a, b and x. x is down, and f is its fallback node.
-        let (mut put, sends) = Put::start(0, candidates("BBHoF"), wanted_in_both(2, 0, true)).unwrap();
+        let (mut put, sends) = Put::start(0, candidates("BBHoF"), wanted_in_both(2, true)).unwrap();
         assert_eq!(sends.last(), Some(&send(4, Some(3), false)));
         put.applied(0, false);
         put.applied(4, false);
@@ -688,7 +604,7 @@ mod tests {
                 homes.iter().map(|up| if *up { 'H' } else { 'h' }).chain(letters).collect::<String>().replacen('h', "H", 1);
             let all = candidates(&spec);
             let me = all.iter().find(|candidate| candidate.reachable).unwrap().node;
-            let wanted = wanted(w, 0, sloppy);
+            let wanted = wanted(w, sloppy);
             let Ok((mut put, sends)) = Put::start(me, all.clone(), wanted) else {
                 let able = all.iter().filter(|c| c.reachable && (sloppy || c.home)).count();
                 prop_assert!(able < usize::from(w));
@@ -727,8 +643,8 @@ mod tests {
             events in proptest::collection::vec((0u16..6, any::<bool>()), 0..12),
         ) {
             let all = candidates(&spec);
-            let needs = |w| Thresholds { n: 6, w, dw: 0 };
-            let wanted = Wanted { needs: needs(w), other: Some(needs(other_w)), sloppy: false, has_dead_home: false };
+            let needs = |w| Thresholds { n: 6, w };
+            let wanted = Wanted { needs: needs(w), other: Some(needs(other_w)), sync: false, sloppy: false, has_dead_home: false };
             let Ok((mut put, sends)) = Put::start(0, all.clone(), wanted) else { return Ok(()) };
             let (mut open, mut applied): (Vec<u16>, Vec<u16>) = (sends.iter().map(|send| send.to).collect(), vec![]);
             for (node, ok) in events {

@@ -2,27 +2,17 @@
 //!
 //! Many clients store numbers as doubles, and Lua prints only 14 digits of them. A cursor that was rounded up would skip
 //! keys, so cursors are short. They name a *cell*: the first 34 bits of a token (its slot and 20 bits of its hash).
-//!
-//! ```text
-//! short   the cell, then one bit that keeps the number from being a valid long cursor
-//! long    the cell, then a checksum of 19 bits
-//! ```
+//! The number is the cell followed by one unused bit.
 //!
 //! # Contract
 //! - A scan resumes at the first token of the cursor's cell, and all keys before that token have been returned. The
 //!   keys of one cell are returned together.
 //! - As in Redis, every number is a valid cursor.
-//! - Only release 0.3 returns long cursors. They stay valid, so that a saved cursor survives an upgrade.
 
 /// The number of bits of a token below its cell.
 const CELL_SHIFT: u32 = 30;
 
-const CHECKSUM_BITS: u32 = 19;
-
-const SHORT_MAX: u64 = (u64::MAX >> CELL_SHIFT) << 1 | 1;
-
-/// The largest long cursor, which a double still represents exactly.
-const NUMBER_MAX: u64 = (1 << 53) - 1;
+const NUMBER_MAX: u64 = (u64::MAX >> CELL_SHIFT) << 1 | 1;
 
 /// A cursor that a client sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,12 +32,7 @@ pub struct Next {
 impl Cursor {
     /// Decodes a cursor. A number that is too large refers to the last cell.
     pub fn read(number: u64) -> Cursor {
-        Cursor { cell: if is_long(number) { number.min(NUMBER_MAX) >> CHECKSUM_BITS } else { number >> 1 } }
-    }
-
-    /// Encodes this cursor in the long form.
-    fn long(&self) -> u64 {
-        self.cell << CHECKSUM_BITS | checksum(self.cell)
+        Cursor { cell: number.min(NUMBER_MAX) >> 1 }
     }
 
     /// The first token to scan.
@@ -62,18 +47,8 @@ impl Cursor {
             return Some(Next { number: 0, token: None });
         }
         let cell = token >> CELL_SHIFT;
-        let number = cell << 1 | u64::from(is_long(cell << 1));
-        (cell > self.cell).then_some(Next { number, token: Some(cell << CELL_SHIFT) })
+        (cell > self.cell).then_some(Next { number: cell << 1, token: Some(cell << CELL_SHIFT) })
     }
-}
-
-fn is_long(number: u64) -> bool {
-    number > SHORT_MAX || Cursor { cell: number >> CHECKSUM_BITS }.long() == number
-}
-
-fn checksum(cell: u64) -> u64 {
-    // Fibonacci hashing: the high bits of the product depend on all bits of the cell.
-    cell.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (64 - CHECKSUM_BITS)
 }
 
 #[cfg(test)]
@@ -105,20 +80,11 @@ mod tests {
         assert_eq!(begin.next((1 << CELL_SHIFT) - 1), None, "a cell must not be split");
         for token in [1 << CELL_SHIFT, Token::first_of(1).0, Token::first_of(SLOTS - 1).0 + 7, u64::MAX] {
             let next = begin.next(token).unwrap();
-            assert!((1..=SHORT_MAX).contains(&next.number), "{token:x}");
+            assert!((1..=NUMBER_MAX).contains(&next.number), "{token:x}");
             let read = Cursor::read(next.number);
             assert_eq!(Some(read.start()), next.token);
             assert!(read.start() <= token && token - read.start() < 1 << CELL_SHIFT);
             assert_eq!(read.next(token), None, "a cursor must advance");
-        }
-    }
-
-    #[test]
-    fn short_cursors_are_never_confused_with_released_ones() {
-        assert_eq!([0, 1].map(|cell| Cursor { cell }.long()), [0, 0xc_f1bb]);
-        for cell in (1..100).flat_map(|cell| [cell, Cursor { cell }.long() >> 1]) {
-            let short = Cursor::read(0).next(cell << CELL_SHIFT).unwrap().number;
-            assert_eq!([short, Cursor { cell }.long()].map(Cursor::read), [Cursor { cell }; 2]);
         }
     }
 

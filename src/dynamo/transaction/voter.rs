@@ -235,7 +235,6 @@ impl<H> Voter<H> {
                     Admission::Serve
                 }
             }
-            Request::LockAndPropose(_) => Admission::Deny(Response::Declined),
             Request::Offer(draft, _)
                 if self.abstention.covers(draft.id, is_rebuilding)
                     || disk != Disk::Writable

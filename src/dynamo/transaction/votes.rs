@@ -92,8 +92,6 @@ pub struct Poll {
     agreed: usize,
     /// The acceptors among those that may have lost their votes.
     unsure: usize,
-    /// Whether one of those rules out an abort while another acceptor is absent.
-    needs_all: bool,
     abstained: usize,
     failed: usize,
     /// Whether the executor is proposing its writes.
@@ -106,17 +104,7 @@ impl Poll {
     /// Starts a phase. For a prepare phase, `decision` is what the proposer would like to propose.
     pub fn new(acceptors: usize, ballot: Ballot, decision: Decision) -> Poll {
         let (is_first_ballot, choice) = (ballot == Ballot::default(), Choice::new(decision));
-        Poll {
-            acceptors,
-            agreed: 0,
-            unsure: 0,
-            needs_all: false,
-            abstained: 0,
-            failed: 0,
-            is_first_ballot,
-            choice,
-            highest: ballot,
-        }
+        Poll { acceptors, agreed: 0, unsure: 0, abstained: 0, failed: 0, is_first_ballot, choice, highest: ballot }
     }
 
     /// Counts a response. Returns the result as soon as it is certain, and at the latest for the last acceptor.
@@ -127,10 +115,7 @@ impl Poll {
                 self.agreed += 1;
                 self.choice.promised(accepted.filter(|_| !is_broken(Mutation::RecoveryIgnoresWrites)));
             }
-            Response::UnsurePromise(is_waiting) => {
-                (self.agreed, self.unsure) = (self.agreed + 1, self.unsure + 1);
-                self.needs_all |= is_waiting;
-            }
+            Response::UnsurePromise(_) => (self.agreed, self.unsure) = (self.agreed + 1, self.unsure + 1),
             Response::Done => self.agreed += 1,
             Response::Abstained if !self.is_first_ballot => self.abstained += 1,
             Response::Outbid(ballot) => (self.failed, self.highest) = (self.failed + 1, self.highest.max(ballot)),
@@ -141,7 +126,7 @@ impl Poll {
         let needed = majority(self.acceptors).min(self.acceptors - self.abstained);
         let is_complete = self.agreed + self.abstained + self.failed == self.acceptors;
         // Any other acceptor may be the only one that still has the vote for an acknowledged commit.
-        let may_hide_commit = self.choice.value == Decision::Abort && self.failed > 0 && self.needs_all;
+        let may_hide_commit = self.choice.value == Decision::Abort && self.failed > 0;
         if self.agreed >= needed + if is_complete && !may_hide_commit { 0 } else { self.unsure } {
             return Some(Tally::Agreed(self.choice.value.clone()));
         }
@@ -169,15 +154,14 @@ mod tests {
     #[test]
     fn an_acceptor_that_has_lost_power_cannot_outvote_the_last_copy_of_a_commit() {
         let ballot = Ballot { round: 1, by: NodeTag(2) };
-        let prepare = |is_waiting, last| {
+        let prepare = |last| {
             let mut poll = Poll::new(3, ballot, Decision::Abort);
-            let responses = [Response::UnsurePromise(is_waiting), Response::Promised(None), last];
+            let responses = [Response::UnsurePromise(true), Response::Promised(None), last];
             responses.into_iter().find_map(|response| poll.count(response)).unwrap()
         };
-        assert_eq!(prepare(false, Response::Promised(Some((Ballot::default(), commit())))), Tally::Agreed(commit()));
-        assert_eq!(prepare(true, Response::UnsurePromise(true)), Tally::Agreed(Decision::Abort));
-        assert_eq!(prepare(true, Response::Refused), Tally::Failed(ballot));
-        assert_eq!(prepare(false, Response::Refused), Tally::Agreed(Decision::Abort));
+        assert_eq!(prepare(Response::Promised(Some((Ballot::default(), commit())))), Tally::Agreed(commit()));
+        assert_eq!(prepare(Response::UnsurePromise(true)), Tally::Agreed(Decision::Abort));
+        assert_eq!(prepare(Response::Refused), Tally::Failed(ballot));
     }
 
     /// Runs one phase, in which only the acceptors in the bit set `reached` receive the request.

@@ -62,7 +62,7 @@ impl Replica {
         below: &GcBounds<'_>,
         may: &dyn Fn(&StorageKey) -> bool,
     ) -> Result<(Batch, Reaped), StorageError> {
-        let (mut batch, mut reaped) = (Batch::freeing_space(), Reaped::default());
+        let (mut batch, mut reaped) = (Batch::freeing_space().in_background(), Reaped::default());
         let before = collectable_before(below.gc_watermark, below.drift_ms_max);
         reaped.has_more = self.visit_due(Consumer::Reaper, before, &mut |key, record| {
             reaped.bytes += (key.as_bytes().len() + record.map_or(0, Bytes::len)) as u64;
@@ -156,7 +156,7 @@ impl Replica {
         if keys.is_empty() {
             return Ok(0);
         }
-        let (mut batch, mut forgotten) = (Batch::freeing_space(), 0);
+        let (mut batch, mut forgotten) = (Batch::freeing_space().in_background(), 0);
         for key in keys {
             if self.lend(&key).and_then(|large| large.has_stable(gc_watermark, |dot| may(&key, dot))) == Some(false) {
                 continue;

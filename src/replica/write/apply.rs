@@ -130,10 +130,8 @@ impl Replica {
             OperationKind::Put(put) => {
                 let new = self.apply_put(record, key, put, terms.conflict, terms.now_ms)?;
                 let mut stored = result(new.as_ref().unwrap_or(record));
-                // A node of release 0.7 would pass the entry on to its client.
                 if !matches!(put.basis, Basis::Local | Basis::Covering(_))
                     && let Some(entry) = new.as_ref().and_then(|new| new.object.sole_write())
-                    && self.is_v8_confirmed()
                 {
                     stored.context.add(entry);
                 }

@@ -264,7 +264,7 @@ impl Replica {
         rest: &Untouched,
         part: &Record,
     ) -> Option<(KeyValue, PackedChange, Copies)> {
-        let Spliced { keyed, totals, copies } = rest.splice(key, part, self.is_v8_confirmed());
+        let Spliced { keyed, totals, copies } = rest.splice(key, part);
         let new = KeyValue::new(keyed, key.as_bytes().len()).spliced_from(old, &copies);
         let change = match totals {
             Some(totals) => PackedChange::new(before, &totals),
@@ -403,7 +403,7 @@ impl Replica {
             }
             held.inspect(|held| copy.derive_sum(held));
             let change = PackedChange::new(before, &copy.totals(key));
-            let (header, bytes) = ((kept, copy.sum().filter(|_| self.is_v8_confirmed())), copy.bytes());
+            let (header, bytes) = ((kept, copy.sum()), copy.bytes());
             let new = summed_behind(key.as_bytes(), header, bytes.len(), |out| out.extend_from_slice(bytes));
             self.note_packed(key, change);
             let new = KeyValue::new(new, key.as_bytes().len());

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use super::committer::Committer;
 use super::queue::Parts;
+use super::unsynced::UnsyncedReads;
 use crate::storage::key_value::KeyValue;
 
 /// What an edit does to a record.
@@ -50,6 +51,23 @@ impl Batch {
         let mut batch = Batch::default();
         batch.parts.fsync_delay_ms = Some(least_ms);
         batch
+    }
+
+    /// Creates an empty batch whose changes no client can observe. It neither causes an fsync nor waits for one.
+    pub fn background() -> Batch {
+        Batch::default().in_background()
+    }
+
+    /// Makes an empty batch a [background](Batch::background) batch.
+    #[must_use]
+    pub fn in_background(mut self) -> Batch {
+        self.parts.is_background = true;
+        self
+    }
+
+    /// Removes this batch's own writes from `reads`, because its outcome waits for them anyway.
+    pub fn exclude_from(&self, reads: &mut UnsyncedReads) {
+        self.parts.marks.iter().for_each(|marks| reads.remove(marks));
     }
 
     /// Sets whether the following edits only remove data, which exempts them from the minimum free space.

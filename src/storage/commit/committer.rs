@@ -13,7 +13,7 @@
 //! - The inline committer first yields to all ready tasks, so that their batches form one group, as in one iteration of
 //!   Redis's event loop. If it may not commit that group, it wakes the commit thread.
 //! - If every commit needs an fsync (`appendfsync always`), the task writes a group, hands the fsync to another thread,
-//!   and completes the group when that thread signals it. Batches that arrive in the meantime form the next group.
+//!   and completes the group when that thread signals it. It keeps writing later groups meanwhile.
 //! - An inline commit that still takes [`SLOW`] or longer was blocked by the disk, so the commit thread does all the
 //!   work for the next second. It also does so when there is no runtime, or once the task ends.
 
@@ -88,12 +88,14 @@ impl Committer {
         }
     }
 
-    /// Whether the inline committer may commit now: the engine expects not to block, no fsync is running, and an I/O
-    /// thread is available if the commit needs an fsync.
-    fn may_commit_inline(&self, group_commit: &GroupCommit, fsync: Fsync) -> bool {
-        group_commit.is_undisturbed()
-            && self.shared.engine.can_commit_inline()
-            && (fsync != Fsync::Always || self.io_worker.has_threads)
+    /// Whether the inline committer may commit now: the engine expects not to block, and an I/O thread is available if
+    /// the commit needs an fsync. A periodic fsync has much to write, and could block the commit.
+    fn may_commit_inline(&self, group_commit: &GroupCommit) -> bool {
+        let is_possible = match self.shared.fsync() {
+            Fsync::Always => self.io_worker.has_threads,
+            Fsync::EverySec | Fsync::No => !group_commit.has_running_fsync(),
+        };
+        is_possible && self.shared.engine.can_commit_inline()
     }
 
     /// Accepts a batch. `done` is called with its outcome.
@@ -182,7 +184,7 @@ impl Committer {
             let until = self.group_commit.lock().wake_at(shared);
             self.queue.wait(until);
             let mut group_commit = self.group_commit.lock();
-            group_commit.catch_up(shared);
+            group_commit.end_fsyncs(shared);
             if !self.queue.take(&mut taken) {
                 break;
             }
@@ -201,10 +203,13 @@ impl Committer {
     pub(super) fn run_io(&self) {
         while let Some(next) = self.io_worker.next() {
             match next {
-                Next::Fsync(task) => {
-                    let done = catch_unwind(AssertUnwindSafe(|| task.run(&self.shared)));
-                    self.io_worker.finish(done.unwrap_or(Err(StorageError::Poisoned)));
-                    if task.starter == Starter::InlineCommitter { self.wake_inline() } else { self.queue.wake() }
+                Next::Fsync(number, task) => {
+                    let result = catch_unwind(AssertUnwindSafe(|| task.run(&self.shared)));
+                    let result = result.unwrap_or(Err(StorageError::Poisoned));
+                    match self.io_worker.finish(number, result, &self.shared.fsyncs) {
+                        true => self.wake_inline(),
+                        false => self.queue.wake(),
+                    }
                 }
                 Next::Upkeep => {
                     let _ = catch_unwind(AssertUnwindSafe(|| io_worker::upkeep(&self.shared)));
@@ -330,9 +335,7 @@ impl Committer {
         let mut took = Duration::ZERO;
         while took < SLOW {
             self.inline.wake.notified().await;
-            if !self.end_synced() {
-                continue;
-            }
+            self.end_fsyncs();
             self.gather().await;
             let begun = Instant::now();
             if !self.commit_light(&mut group) {
@@ -343,21 +346,14 @@ impl Committer {
         }
     }
 
-    /// Completes the group whose fsync this task has started, if any. Returns false if that fsync is still running.
-    fn end_synced(&self) -> bool {
-        // If another thread holds the lock, that thread completes the group.
-        let Some(mut group_commit) =
-            self.group_commit.try_lock().filter(|group_commit| group_commit.has_inline_fsync())
-        else {
-            return true;
-        };
-        group_commit.end_fsync(&self.shared, false);
-        if group_commit.has_inline_fsync() {
-            return false;
+    /// Completes the groups whose fsyncs have finished.
+    fn end_fsyncs(&self) {
+        // The commit thread holds the lock, but may have looked for results already.
+        let Some(mut group_commit) = self.group_commit.try_lock() else { return self.queue.wake() };
+        if group_commit.end_fsyncs(&self.shared) {
+            drop(group_commit);
+            self.shared.outcomes.deliver();
         }
-        drop(group_commit);
-        self.shared.outcomes.deliver();
-        true
     }
 
     /// Yields to ready tasks for as long as they submit more batches.
@@ -376,18 +372,18 @@ impl Committer {
     fn commit_light(&self, group: &mut Vec<Submission>) -> bool {
         let Some(_writing) = self.inline.try_write() else { return false };
         let Some(mut group_commit) = self.group_commit.try_lock() else { return false };
-        let fsync = self.shared.fsync();
-        if !self.may_commit_inline(&group_commit, fsync) || !self.queue.take_light(group) {
+        if !self.may_commit_inline(&group_commit) || !self.queue.take_light(group) {
             return false;
         }
-        if group.is_empty() {
-            return true;
-        }
         let due = group_commit.wake_at(&self.shared);
-        group_commit.commit(&self.shared, group, Starter::InlineCommitter);
-        // The commit thread is sleeping until the old deadline, so it must be woken if this commit changed the
-        // deadline.
-        group_commit.has_inline_fsync() || group_commit.wake_at(&self.shared) == due
+        if !group.is_empty() {
+            group_commit.commit(&self.shared, group, Starter::InlineCommitter);
+        }
+        // Earlier groups may have been waiting for an fsync to end.
+        group_commit.serve_waiters(&self.shared, Starter::InlineCommitter);
+        // The commit thread is sleeping until the old deadline, so it must be woken for an earlier one.
+        let is_earlier = |now: Instant| due.is_none_or(|before| now < before);
+        !group_commit.wake_at(&self.shared).is_some_and(is_earlier) && !group_commit.needs_commit_thread(&self.shared)
     }
 }
 

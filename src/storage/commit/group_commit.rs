@@ -6,9 +6,10 @@
 //!   completes after that value is in the engine, even if the batch that wrote it has not been submitted yet.
 //! - If a group fails, its entries are removed from the pending writes. Every batch started before the failure fails
 //!   too, because it may depend on a value that is now gone.
-//! - One fsync runs at a time, and covers the groups that were written before it started. Later groups are written
-//!   meanwhile, and only the batches that need an fsync [wait](FsyncWaiters) for one. With [`Fsync::Always`],
-//!   all of them do, so the next group forms in the queue instead.
+//! - An fsync covers the groups that were written before it started. Later groups are written meanwhile, and only the
+//!   batches that need an fsync [wait](FsyncWaiters) for one. With [`Fsync::Always`], all but background batches do.
+//! - Up to [`FSYNCS_MAX`] fsyncs run at once, so a batch that just misses one need not wait for it to end. They complete
+//!   in order, and all that were running beside a failed one count as failed.
 //! - Data committed by an earlier incarnation counts as durable only once this incarnation has fsynced it. Being
 //!   readable does not prove that it is on disk.
 //! - Every fsynced commit also writes its number and a running checksum to
@@ -31,9 +32,10 @@ use super::queue::{Completion, Parts, Submission};
 use super::recovery::Recovery;
 use super::settings::{Committed, Fsync};
 use super::shared::Shared;
+use super::unsynced::{Marks, NotSynced};
 use crate::storage::data_dir::commit_id::CommitId;
 use crate::storage::derived::{JOURNAL_KEY, last_number, note};
-use crate::storage::engine::{Keyspace, Write};
+use crate::storage::engine::{FSYNCS_MAX, Keyspace, Write};
 use crate::storage::error::StorageError;
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -63,8 +65,12 @@ pub(super) struct GroupCommit {
     /// Whether the last group has written its commit id, which the next fsync then need not do.
     has_logged_id: bool,
     waiters: FsyncWaiters,
-    /// The fsync that the I/O worker is running.
-    running: Option<FsyncTask>,
+    /// The marks of the batches that are in the log but not durable, each with the number of its engine batch.
+    marks: VecDeque<(u64, Marks)>,
+    /// The fsyncs that the I/O worker is running, oldest first.
+    running: VecDeque<FsyncTask>,
+    /// How many of the oldest ones were running when an earlier one failed. Their results are ignored.
+    doomed: usize,
     /// When the I/O worker's periodic work is next due.
     upkeep_at: Instant,
     writes: Vec<Write>,
@@ -91,7 +97,9 @@ impl GroupCommit {
             sync_delay: Duration::ZERO,
             has_logged_id: false,
             waiters: FsyncWaiters::default(),
-            running: None,
+            marks: VecDeque::new(),
+            running: VecDeque::new(),
+            doomed: 0,
             upkeep_at: now,
             writes: Vec::new(),
             versions: Vec::new(),
@@ -107,12 +115,19 @@ impl GroupCommit {
     pub(super) fn commit(&mut self, shared: &Shared, group: &mut Vec<Submission>, starter: Starter) {
         self.gather(shared, group);
         if shared.fsync() == Fsync::Always {
-            group.iter_mut().for_each(|submission| (submission.sync, submission.parts.fsync_delay_ms) = (true, None));
+            for submission in group.iter_mut().filter(|submission| !submission.parts.is_background) {
+                (submission.sync, submission.parts.fsync_delay_ms) = (true, None);
+            }
         }
         let sync = group.iter().any(|submission| submission.sync);
         let failures = shared.counters.failures.load(Ordering::Acquire);
         let result = self.write(shared, sync);
         self.end(shared, group, failures, &result);
+        if sync && starter == Starter::CommitThread {
+            // The inline committer's thread may be blocked on one of these batches, and could not complete it.
+            self.io_worker.wake_commit_thread_for_fsyncs();
+            self.end_fsyncs(shared);
+        }
         if sync {
             self.serve_waiters(shared, starter);
         }
@@ -142,6 +157,13 @@ impl GroupCommit {
         }
         let fsync_us = std::mem::take(&mut self.waited).as_micros() as u64;
         let committed = Committed { durable: !self.dirty, number: self.last.number, fsync_us };
+        // The marks of a failed group are dropped with it, because its changes are no longer visible.
+        for marks in group.iter_mut().filter(|_| result.is_ok()).filter_map(|one| one.parts.marks.take()) {
+            match committed.durable {
+                true => marks.end(Ok(())),
+                false => self.marks.push_back((committed.number, marks)),
+            }
+        }
         shared.counters.submissions.fetch_add(group.len() as u64, Ordering::Relaxed);
         let is_overtaken = |parts: &Parts| parts.failures_seen.is_some_and(|seen| seen != failures);
         let waits = |Submission { sync, parts, .. }: &mut Submission| {
@@ -275,28 +297,38 @@ impl GroupCommit {
         })
     }
 
-    /// Starts an fsync if a waiting batch is due and none is running.
-    fn serve_waiters(&mut self, shared: &Shared, starter: Starter) {
-        let is_due = |due: Instant| due <= Instant::now() || shared.broken.load(Ordering::Relaxed);
-        if self.running.is_none() && self.waiters.due().is_some_and(is_due) {
+    /// When an fsync has to start for the batches that no running one covers. `None` if there are none, or if the next
+    /// fsync has to wait for a running one.
+    fn waiters_due(&self) -> Option<Instant> {
+        let may_start = self.running.len() < FSYNCS_MAX && self.doomed == 0;
+        self.waiters.due(self.running.back().map(|task| task.commit_id.number)).filter(|_| may_start)
+    }
+
+    /// Starts an fsync if a waiting batch is due.
+    pub(super) fn serve_waiters(&mut self, shared: &Shared, starter: Starter) {
+        let is_due = |due: Instant| match shared.broken.load(Ordering::Relaxed) {
+            // No fsync can start, so all batches fail. Those of the running ones may still succeed.
+            true => self.running.is_empty(),
+            false => due <= Instant::now(),
+        };
+        if self.waiters_due().is_some_and(is_due) {
             self.start_fsync(shared, starter);
         }
     }
 
-    /// Starts an fsync of all commits. None may be running. Its failure is reported to the waiting batches.
+    /// Starts an fsync of all commits. Its failure is reported to the waiting batches.
     fn start_fsync(&mut self, shared: &Shared, starter: Starter) {
-        // With `always`, the commit thread has nothing else to do, and saves two thread switches.
-        if !self.io_worker.has_threads || (starter == Starter::CommitThread && shared.fsync() == Fsync::Always) {
+        if !self.io_worker.has_threads {
             let _ = self.fsync_here(shared, starter);
         } else if let Ok(task) = self.prepare_fsync(shared, starter) {
-            self.running = Some(task);
-            self.io_worker.start_fsync(task);
+            self.running.push_back(task);
+            self.io_worker.start_fsync(task, &shared.fsyncs);
         }
     }
 
     fn fsync_here(&mut self, shared: &Shared, starter: Starter) -> Result<(), StorageError> {
         let task = self.prepare_fsync(shared, starter)?;
-        let result = task.run(shared);
+        let result = shared.fsyncs.during(|| task.run(shared));
         self.fsync_ended(shared, task, &result);
         result
     }
@@ -304,7 +336,7 @@ impl GroupCommit {
     /// Makes sure that the log ends with the last commit id.
     fn prepare_fsync(&mut self, shared: &Shared, starter: Starter) -> Result<FsyncTask, StorageError> {
         if shared.broken.load(Ordering::Relaxed) {
-            self.waiters.fail(shared, &StorageError::Poisoned);
+            self.fail_waiters(shared, &StorageError::Poisoned);
             return Err(StorageError::Poisoned);
         }
         // Record the time even if the attempt fails, so that it is retried only once a second.
@@ -315,26 +347,29 @@ impl GroupCommit {
         Ok(FsyncTask { commit_id: self.last, begun: self.synced_at, starter })
     }
 
-    /// Handles the result of the running fsync, if it has one. With `waits`, it blocks until then.
-    pub(super) fn end_fsync(&mut self, shared: &Shared, waits: bool) {
-        if let Some(task) = self.running
-            && let Some(result) = self.io_worker.fsync_result(waits)
-        {
-            self.running = None;
-            self.fsync_ended(shared, task, &result);
+    /// Handles the result of the oldest running fsync, and returns whether it had one. With `waits`, it blocks until then.
+    fn end_fsync(&mut self, shared: &Shared, waits: bool) -> bool {
+        let Some(&task) = self.running.front() else { return false };
+        let Some(result) = self.io_worker.fsync_result(waits) else { return false };
+        self.running.pop_front();
+        match self.doomed {
+            0 => self.fsync_ended(shared, task, &result),
+            _ => self.doomed -= 1,
         }
+        true
     }
 
-    /// Prepares the commit thread for its next group. It waits for the running fsync if every batch needs one, or if
-    /// the result would otherwise be left to the inline committer, whose thread may be blocked on a queued batch.
-    pub(super) fn catch_up(&mut self, shared: &Shared) {
-        self.end_fsync(shared, self.has_inline_fsync() || shared.fsync() == Fsync::Always);
+    /// Handles the results of the fsyncs that have finished, and returns whether there were any.
+    pub(super) fn end_fsyncs(&mut self, shared: &Shared) -> bool {
+        let running = self.running.len();
+        while self.end_fsync(shared, false) {}
+        self.running.len() < running
     }
 
     /// Blocks until no fsync is running and no batch is waiting for one.
     pub(super) fn drain(&mut self, shared: &Shared) {
-        self.end_fsync(shared, true);
-        if self.waiters.due().is_some() {
+        while self.end_fsync(shared, true) {}
+        if self.waiters_due().is_some() {
             // The waiting batches receive any error.
             let _ = self.fsync_here(shared, Starter::CommitThread);
         }
@@ -367,6 +402,8 @@ impl GroupCommit {
         shared.counters.synced(commit_id.number, took);
         shared.synced.notify_waiters();
         self.sync_delay = (took / 2).min(SYNC_DELAY_MAX);
+        let durable = self.marks.partition_point(|(number, _)| *number <= commit_id.number);
+        self.marks.drain(..durable).for_each(|(_, marks)| marks.end(Ok(())));
         self.waiters.complete(shared, commit_id.number);
     }
 
@@ -384,8 +421,8 @@ impl GroupCommit {
     /// Does the timed work: the fsyncs that are due, reopening the engine and checking the disk. Cheap if none is due.
     pub(super) fn upkeep(&mut self, shared: &Shared) {
         let now = Instant::now();
-        self.catch_up(shared);
-        if let Some(FsyncTask { begun, .. }) = self.running {
+        self.end_fsyncs(shared);
+        if let Some(&FsyncTask { begun, .. }) = self.running.front() {
             self.warn_if_slow(now - begun);
             if now - begun >= SYNC_PATIENCE {
                 self.end_fsync(shared, true);
@@ -394,7 +431,7 @@ impl GroupCommit {
         }
         // This comes before a reopen, which may lose the batches that a failed engine has left waiting.
         self.serve_waiters(shared, Starter::CommitThread);
-        if self.running.is_none() {
+        if self.running.is_empty() {
             self.recover(shared, now);
             if self.sync_due_at(shared).is_some_and(|due| due <= now) {
                 self.start_fsync(shared, Starter::Timer);
@@ -408,11 +445,18 @@ impl GroupCommit {
 
     fn sync_failed(&mut self, shared: &Shared, error: &StorageError) {
         self.recovery.broke(shared, &[self.last.write()], error);
-        self.waiters.fail(shared, error);
+        self.fail_waiters(shared, error);
+        self.doomed = self.running.len();
         shared.counters.sync_failures.fetch_add(1, Ordering::Relaxed);
         if !std::mem::replace(&mut self.sync_failed, true) {
             tracing::error!(%error, "could not fsync the log; will retry every second; check this node's disk");
         }
+    }
+
+    /// Fails the batches that wait for an fsync, and their readers.
+    fn fail_waiters(&mut self, shared: &Shared, error: &StorageError) {
+        self.marks.iter().for_each(|(_, marks)| marks.end(Err(NotSynced)));
+        self.waiters.fail(shared, error);
     }
 
     /// Reopens a failed engine when a retry is due, and confirms with an fsync that it accepts writes.
@@ -459,7 +503,8 @@ impl GroupCommit {
     fn sync_due_at(&self, shared: &Shared) -> Option<Instant> {
         match shared.fsync() {
             _ if !self.dirty || shared.broken.load(Ordering::Relaxed) => None,
-            Fsync::Always if !self.sync_failed => Some(self.synced_at),
+            // A reader may wait for a batch whose submitter does not, because it has failed or the mode has changed.
+            _ if !self.marks.is_empty() && !self.sync_failed => Some(self.synced_at),
             Fsync::Always | Fsync::EverySec => Some(self.synced_at + SECOND),
             Fsync::No => None,
         }
@@ -467,27 +512,27 @@ impl GroupCommit {
 
     /// When the I/O worker's periodic work is due, unless it is going to follow the running fsync.
     fn upkeep_due_at(&self) -> Option<Instant> {
-        self.running.is_none_or(|task| task.starter != Starter::Timer).then_some(self.upkeep_at)
+        self.running.iter().all(|task| task.starter != Starter::Timer).then_some(self.upkeep_at)
     }
 
-    /// Whether no fsync is running that could block a commit.
-    pub(super) fn is_undisturbed(&self) -> bool {
-        self.running.is_none()
+    /// Whether a failure has left work that no fsync is going to wake the commit thread for.
+    pub(super) fn needs_commit_thread(&self, shared: &Shared) -> bool {
+        self.running.is_empty() && (!self.marks.is_empty() || shared.broken.load(Ordering::Relaxed))
     }
 
-    /// Whether the inline committer has started the running fsync.
-    pub(super) fn has_inline_fsync(&self) -> bool {
-        self.running.is_some_and(|task| task.starter == Starter::InlineCommitter)
+    pub(super) fn has_running_fsync(&self) -> bool {
+        !self.running.is_empty()
     }
 
     /// Returns when [`GroupCommit::upkeep`] is next due, or `None` if it can wait for a commit or the end of the
     /// running fsync.
     pub(super) fn wake_at(&self, shared: &Shared) -> Option<Instant> {
         let upkeep = self.upkeep_due_at().filter(|_| shared.data_dir.is_some());
-        if self.running.is_some() {
-            return upkeep;
+        if self.has_running_fsync() {
+            let waiters = self.waiters_due().filter(|_| !shared.broken.load(Ordering::Relaxed));
+            return waiters.into_iter().chain(upkeep).min();
         }
-        [self.waiters.due(), self.sync_due_at(shared), upkeep, self.recovery.due()].into_iter().flatten().min()
+        [self.waiters_due(), self.sync_due_at(shared), upkeep, self.recovery.due()].into_iter().flatten().min()
     }
 }
 
@@ -508,9 +553,10 @@ struct Waiter {
 struct FsyncWaiters(VecDeque<Waiter>);
 
 impl FsyncWaiters {
-    /// When the next fsync has to start, or `None` if no batch is waiting.
-    fn due(&self) -> Option<Instant> {
-        self.0.iter().map(|waiter| waiter.due).min()
+    /// When an fsync has to start for the batches after engine batch `covered`, or `None` if none is waiting.
+    fn due(&self, covered: Option<u64>) -> Option<Instant> {
+        let uncovered = self.0.iter().rev().take_while(|waiter| Some(waiter.number) > covered);
+        uncovered.map(|waiter| waiter.due).min()
     }
 
     /// Queues the outcomes of the batches up to engine batch `number`, which is now durable.

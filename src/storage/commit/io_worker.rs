@@ -1,10 +1,11 @@
-//! The background I/O worker: three threads that perform slow disk operations so that commits do not wait for them.
+//! The background I/O worker: threads that perform slow disk operations so that commits do not wait for them.
 //!
-//! One thread fsyncs the log. Another does the [`upkeep`] that is due every second. The third writes large values to
-//! blob files before their batch is queued.
+//! Up to [`FSYNCS_MAX`] threads fsync the log. Another does the [`upkeep`] that is due every second, and the last one
+//! writes large values to blob files before their batch is queued.
 //!
 //! # Contract
-//! - Only one [`FsyncTask`] runs at a time, and its result is reported once. A panic in it counts as a failed fsync.
+//! - The result of each [`FsyncTask`] is reported once, in the order in which the tasks were started. A panic in one
+//!   counts as a failed fsync.
 //! - Large values are written one at a time, in submission order. Light work ([`Submission::is_light`]) may overtake
 //!   them, unless that would reorder two changes of metadata. All other submissions stay behind them, so a caller that
 //!   waits for everything submitted so far also waits for these values.
@@ -22,10 +23,12 @@ use super::queue::{INLINE_RECORD_BYTES_MAX, Submission};
 use super::settings::Fsync;
 use super::shared::Shared;
 use crate::storage::data_dir::commit_id::CommitId;
+use crate::storage::engine::FSYNCS_MAX;
 use crate::storage::error::StorageError;
+use crate::storage::io_gauge::IoGauge;
 
-/// The number of I/O threads: one for each kind of work.
-pub(super) const THREADS: usize = 3;
+/// The number of I/O threads: one for each fsync, and one for each other kind of work.
+pub(super) const THREADS: usize = FSYNCS_MAX + 2;
 
 /// What has started an fsync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,7 +37,7 @@ pub(super) enum Starter {
     InlineCommitter,
     /// The commit thread, or the caller in a store without threads.
     CommitThread,
-    /// The timer of `everysec`.
+    /// The timer, for commits that nothing waits for.
     Timer,
 }
 
@@ -49,7 +52,7 @@ pub(super) struct FsyncTask {
 
 impl FsyncTask {
     pub(super) fn run(self, shared: &Shared) -> Result<(), StorageError> {
-        shared.fsyncs.during(|| shared.engine.sync().inspect(|()| save_commit_id(shared, self.commit_id)))
+        shared.engine.sync().inspect(|()| save_commit_id(shared, self.commit_id))
     }
 }
 
@@ -88,7 +91,8 @@ pub(super) fn write_blobs_ahead(shared: &Shared, submission: &Submission) {
 
 /// The next job of an I/O thread.
 pub(super) enum Next {
-    Fsync(FsyncTask),
+    /// Run an fsync, and report its result under this number.
+    Fsync(u64, FsyncTask),
     Upkeep,
     /// Write a submission's large values, then queue it.
     Blobs(Submission),
@@ -110,10 +114,21 @@ pub(super) struct IoWorker {
     ended: Condvar,
 }
 
+/// An fsync whose result has not been taken yet.
+struct Slot {
+    task: FsyncTask,
+    is_started: bool,
+    /// Whether the inline committer is woken for the result, instead of the commit thread.
+    wakes_inline: bool,
+    result: Option<Result<(), StorageError>>,
+}
+
 #[derive(Default)]
 struct State {
-    wanted: Option<FsyncTask>,
-    done: Option<Result<(), StorageError>>,
+    /// The fsyncs, oldest first. There are at most [`FSYNCS_MAX`].
+    fsyncs: VecDeque<Slot>,
+    /// The number of the first of them.
+    first_fsync: u64,
     wants_upkeep: bool,
     runs_upkeep: bool,
     blobs: VecDeque<Submission>,
@@ -136,19 +151,32 @@ impl IoWorker {
         IoWorker { has_threads, ..IoWorker::default() }
     }
 
-    /// Hands an fsync to the threads. The previous one's result must have been taken.
-    pub(super) fn start_fsync(&self, task: FsyncTask) {
-        self.state.lock().wanted = Some(task);
+    /// Hands an fsync to the threads.
+    pub(super) fn start_fsync(&self, task: FsyncTask, gauge: &IoGauge) {
+        let wakes_inline = task.starter == Starter::InlineCommitter;
+        let mut state = self.state.lock();
+        assert!(state.fsyncs.len() < FSYNCS_MAX, "each fsync has a thread");
+        state.fsyncs.push_back(Slot { task, is_started: false, wakes_inline, result: None });
+        gauge.begin();
+        drop(state);
         self.work_arrived.notify_one();
     }
 
-    /// Takes the fsync's result, if it has finished. With `waits`, it blocks until then.
+    /// Makes the results of the running fsyncs wake the commit thread.
+    pub(super) fn wake_commit_thread_for_fsyncs(&self) {
+        self.state.lock().fsyncs.iter_mut().for_each(|slot| slot.wakes_inline = false);
+    }
+
+    /// Takes the result of the oldest fsync, if it has finished. With `waits`, it blocks until then.
     pub(super) fn fsync_result(&self, waits: bool) -> Option<Result<(), StorageError>> {
         let mut state = self.state.lock();
-        while waits && state.done.is_none() {
+        while waits && state.fsyncs.front()?.result.is_none() {
             self.ended.wait(&mut state);
         }
-        state.done.take()
+        let result = state.fsyncs.front_mut()?.result.take()?;
+        state.fsyncs.pop_front();
+        state.first_fsync += 1;
+        Some(result)
     }
 
     /// Starts the [`upkeep`], or repeats it after the one that is running.
@@ -199,8 +227,9 @@ impl IoWorker {
     pub(super) fn next(&self) -> Option<Next> {
         let mut state = self.state.lock();
         loop {
-            if let Some(task) = state.wanted.take() {
-                return Some(Next::Fsync(task));
+            if let Some(at) = state.fsyncs.iter().position(|slot| !slot.is_started) {
+                state.fsyncs[at].is_started = true;
+                return Some(Next::Fsync(state.first_fsync + at as u64, state.fsyncs[at].task));
             }
             if !state.writes_blobs
                 && let Some(submission) = state.blobs.pop_front()
@@ -219,10 +248,22 @@ impl IoWorker {
         }
     }
 
-    /// Publishes the result of an fsync.
-    pub(super) fn finish(&self, done: Result<(), StorageError>) {
-        self.state.lock().done = Some(done);
+    /// Publishes the result of an fsync. Returns whether to wake the inline committer instead of the commit thread.
+    pub(super) fn finish(&self, number: u64, result: Result<(), StorageError>, gauge: &IoGauge) -> bool {
+        let mut state = self.state.lock();
+        let at = (number - state.first_fsync) as usize;
+        if state.fsyncs.range(..at).all(|earlier| earlier.result.is_some()) {
+            gauge.end();
+        }
+        state.fsyncs[at].result = Some(result);
+        if state.fsyncs.iter().any(|slot| slot.result.is_none()) {
+            gauge.begin();
+        }
+        // A later fsync may have finished already, and its result is taken together with this one.
+        let wakes_inline = state.fsyncs.range(at..).all(|slot| slot.wakes_inline);
+        drop(state);
         self.ended.notify_all();
+        wakes_inline
     }
 
     /// Records that a submission's blobs are written and that it is queued. Returns whether the worker is now drained.

@@ -17,6 +17,7 @@ use smallvec::SmallVec;
 
 use super::pending_writes::EntryId;
 use super::settings::{Committed, Done};
+use super::unsynced::Marks;
 use crate::runtime::env::Instant;
 use crate::storage::engine::{Keyspace, Write, check_key};
 use crate::storage::error::StorageError;
@@ -46,6 +47,10 @@ pub(super) struct Parts {
     pub frees_space: bool,
     /// If its fsync may be [delayed](super::batch::Batch::unhurried), the least delay in milliseconds.
     pub fsync_delay_ms: Option<u8>,
+    /// Whether no reply depends on the batch, so that it needs no fsync even under `appendfsync always`.
+    pub is_background: bool,
+    /// The changed keys, if their readers have to wait for the fsync.
+    pub marks: Option<Marks>,
     /// The error of an invalid change, which fails the whole batch.
     pub refused: Option<Box<StorageError>>,
 }

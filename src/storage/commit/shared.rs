@@ -11,10 +11,11 @@ use super::exemptions::Exemptions;
 use super::paged::indexes::Indexes;
 use super::paged::pages::PageStore;
 use super::pending_writes::{EntryId, PendingMeta, PendingWrites};
-use super::queue::Outcomes;
+use super::queue::{Outcomes, Parts};
 use super::reservations::Reservations;
 use super::settings::{Fsync, StoreSettings};
 use super::stall::WriteStall;
+use super::unsynced::{Marks, UnsyncedKeys};
 use crate::storage::data_dir::DataDir;
 use crate::storage::engine::{Engine, Keyspace, Write};
 use crate::storage::error::StorageError;
@@ -29,6 +30,7 @@ pub(super) struct Shared {
     pub engine: Arc<dyn Engine>,
     pub data_dir: Option<Arc<DataDir>>,
     pub pending_writes: Arc<PendingWrites>,
+    pub unsynced: Arc<UnsyncedKeys>,
     /// The entries of each [atomic](super::store::Store::atomically) batch that no group has taken yet. Locked while
     /// such a batch is edited, and while a group is gathered.
     pub atomic_batches: Mutex<Vec<Vec<EntryId>>>,
@@ -47,7 +49,7 @@ pub(super) struct Shared {
     /// Whether the disk has [stalled](crate::dynamo::disk_watch).
     pub disk_stalled: AtomicBool,
     pub commits: IoGauge,
-    /// The fsyncs of the log.
+    /// The oldest running fsync of the log.
     pub fsyncs: IoGauge,
     /// Whether the engine has failed and has not been reopened yet.
     pub broken: AtomicBool,
@@ -76,6 +78,7 @@ impl Shared {
             engine,
             data_dir,
             pending_writes,
+            unsynced: Arc::default(),
             atomic_batches: Mutex::default(),
             reservations: Reservations::default(),
             indexes: Indexes::new(settings.index_bytes),
@@ -110,6 +113,13 @@ impl Shared {
     /// The record of a key that has no pending write.
     pub(super) fn committed(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.engine.get(Keyspace::Objects, key)
+    }
+
+    /// Makes the readers of a key wait for a batch's fsync. Call it under the key's lock, before the change is visible.
+    pub(super) fn mark_unsynced(&self, parts: &mut Parts, key: &[u8]) {
+        if self.fsync() == Fsync::Always && !parts.is_background {
+            parts.marks.get_or_insert_with(|| Marks::new(&self.unsynced)).add(key);
+        }
     }
 
     /// Commits writes to the engine. The caller holds the group commit lock.

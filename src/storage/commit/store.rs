@@ -11,7 +11,8 @@
 //!   on the committing thread, so they must be cheap and must not wait for the store. With [`StoreSettings::inline`],
 //!   they run inside `submit`.
 //! - The closure of a batch that needs an fsync runs after that fsync. Later batches that need none do not wait for it.
-//! - Readers may see uncommitted changes, just as they may see a write on another replica that missed its quorum.
+//! - Readers see changes before they are committed. Before it replies, a reader [notes](Store::note_read) its keys and
+//!   waits for their fsync.
 //! - Submitters must await [`wait_for_capacity`](Store::wait_for_capacity) regularly, because that is what bounds the
 //!   queue.
 //! - While free disk space is below the minimum, edits are refused. Reads, commits, the edits of batches that free
@@ -44,6 +45,7 @@ use super::paged::{catalog, delta_chain};
 use super::recovery::OnReopened;
 pub use super::settings::{Committed, Done, Fsync, StoreSettings};
 use super::shared::{ROOM_BYTES_MIN, Shared};
+use super::unsynced::UnsyncedReads;
 use crate::runtime::env::OwnedThread;
 use crate::storage::data_dir::DataDir;
 use crate::storage::data_dir::commit_id::CommitId;
@@ -110,6 +112,25 @@ impl Store {
     /// Like [`Store::get`], but does not read the pages and deltas of a large collection.
     pub fn get_without_deltas(&self, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
         self.shared.newest(key)
+    }
+
+    /// Adds a key's latest write to `reads` if replies have to wait for its fsync. Call it after reading the key.
+    #[inline]
+    pub fn note_read(&self, reads: &mut UnsyncedReads, key: &[u8]) {
+        self.shared.unsynced.note_read(reads, key);
+    }
+
+    /// Like [`Store::note_read`], for a single key. Returns `None` if there is nothing to wait for.
+    #[inline]
+    pub fn unsynced(&self, key: &[u8]) -> Option<UnsyncedReads> {
+        let mut reads = UnsyncedReads::default();
+        self.note_read(&mut reads, key);
+        (!reads.is_empty()).then_some(reads)
+    }
+
+    /// Like [`Store::note_read`], for a scan or a count, which may have seen any key.
+    pub fn all_unsynced(&self) -> UnsyncedReads {
+        self.shared.unsynced.all()
     }
 
     /// Whether another thread may be changing a record. The summaries show such a change before readers see it.
@@ -222,6 +243,7 @@ impl Store {
         if let Some(stored) = &stored {
             self.leave_layout(batch, key, (&stored.chain.layout, None), &gone);
         }
+        shared.mark_unsynced(&mut batch.parts, key);
         batch.parts.unchanged_bytes += keyed.unchanged_bytes() as u64;
         shared.indexes.changed(key, keyed.value().filter(|value| record::is_large_collection(value)).map(<[u8]>::len));
         batch.parts.touch(keyed.bytes(), changing.put_with(keyed, gone));
@@ -404,7 +426,7 @@ impl Store {
 
     /// Blocks until everything submitted so far is committed. Never call it from a `done` callback.
     pub fn commit_barrier(&self) -> Result<(), StorageError> {
-        self.wait(Batch::new(), false)
+        self.wait(Batch::background(), false)
     }
 
     /// Like [`Store::commit_barrier`], for a reader. A failed commit leaves nothing to wait for, and reads continue.

@@ -55,13 +55,6 @@ pub(super) fn sync_ancestors(dir: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-#[cfg(target_os = "linux")]
 fn sync_file_system(dir: &Path) -> std::io::Result<()> {
     Ok(rustix::fs::syncfs(File::open(dir)?)?)
-}
-
-#[cfg(not(target_os = "linux"))]
-fn sync_file_system(dir: &Path) -> std::io::Result<()> {
-    rustix::fs::sync();
-    File::open(dir)?.sync_all()
 }

@@ -358,6 +358,11 @@ impl Blobs {
         self.sync_with(|| Ok(()))
     }
 
+    /// Whether [`Blobs::sync`] has nothing to do, and no other thread is running it.
+    pub(super) fn are_synced(&self) -> bool {
+        self.syncing.try_lock().is_some_and(|_alone| self.unsynced.lock().is_empty())
+    }
+
     /// Like [`Blobs::sync`], and fsyncs the log at the same time. Their order does not matter: the kernel may write the
     /// log first in any case, so a replay [checks](Blobs::has_all_of) the blobs of each record.
     pub(super) fn sync_with(&self, sync_log: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
@@ -768,19 +773,12 @@ fn allocated(metadata: &std::fs::Metadata) -> u64 {
 }
 
 /// Punches a hole at a blob's location. Returns the bytes freed.
-#[cfg(target_os = "linux")]
 fn punch(path: &Path, blob: &Blob) -> io::Result<u64> {
     use rustix::fs::{FallocateFlags, fallocate};
     let file = File::options().write(true).open(path)?;
     let before = allocated(&file.metadata()?);
     fallocate(&file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, blob.offset, blob.bytes.into())?;
     Ok(before.saturating_sub(allocated(&file.metadata()?)))
-}
-
-/// On other systems, space is reclaimed only when the whole file is deleted.
-#[cfg(not(target_os = "linux"))]
-fn punch(_path: &Path, _blob: &Blob) -> io::Result<u64> {
-    Err(io::ErrorKind::Unsupported.into())
 }
 
 #[cfg(test)]

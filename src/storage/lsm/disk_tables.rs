@@ -11,8 +11,7 @@
 //! # Why objects are not in a fjall keyspace
 //! fjall's compaction cannot be adapted. Each level is ten times larger than the previous one, which rewrites a byte
 //! ten times. It runs one step per ingestion, on a thread that exits at the first error. The tables of objects still
-//! use fjall's format, so the `objects` keyspace of release 0.1 is adopted without rewriting when it is first
-//! opened.
+//! use fjall's format.
 //!
 //! # Unused features of fjall
 //! - Its journal and memtables; [`lsm`](super) explains why.
@@ -43,6 +42,7 @@ use crate::storage::data_dir::checksummed_file::{At, free_bytes_of};
 use crate::storage::data_dir::commit_id::COMMIT_ID_KEY;
 use crate::storage::engine::Keyspace;
 use crate::storage::error::{OpenError, StorageError};
+use crate::storage::migrate;
 use crate::storage::open_files::small_tables;
 
 /// The directory of the object tables, next to fjall's own files.
@@ -109,7 +109,9 @@ impl DiskTables {
             let value = meta.get(&key).map_err(|error| OpenError::of_engine(folder, error))?;
             essential.extend(value.map(|value| (key, value)));
         }
-        let objects = Arc::new(open_objects(&database, folder, settings, &meta)?);
+        let objects_folder = folder.join(OBJECTS_FOLDER);
+        migrate::tables::convert(&database, folder, &objects_folder, settings)?;
+        let objects = Arc::new(open_objects(&objects_folder, settings, &meta)?);
         let _compactor = objects.start_compactor(free_bytes_of(folder)).at(folder)?;
         Ok(DiskTables {
             database,
@@ -266,30 +268,13 @@ impl Views {
     }
 }
 
-/// Opens the tables of objects. If there are none yet, it adopts those of an older release.
-fn open_objects(database: &Database, engine: &Path, settings: Settings, meta: &Views) -> Result<SsTables, OpenError> {
-    let folder = engine.join(OBJECTS_FOLDER);
-    let failed = |error| fjall_files::open_error(engine, error);
-    let name = Keyspace::Objects.name();
-    let old = database.keyspace_exists(name).then(|| database.keyspace(name, KeyspaceCreateOptions::default));
-    let old = old.transpose().map_err(failed)?;
-    let objects = match (SsTables::open(&folder, settings)?, &old) {
-        (Some(objects), _) => objects,
-        (None, None) if meta.keyspace.tree.table_count() > 0 => {
-            return Err(OpenError::corrupt(&folder, "its manifest is missing"));
-        }
-        (None, None) => SsTables::create(&folder, settings, &[])?,
-        (None, Some(old)) => {
-            // Keep this version until its files are hard-linked, because a compaction deletes unreferenced tables.
-            let version = old.tree.current_version();
-            let runs = version.iter_levels().flat_map(|level| level.iter());
-            let runs: Vec<Vec<&lsm_tree::Table>> = runs.map(|run| run.iter().collect()).collect();
-            SsTables::create(&folder, settings, &runs)?
-        }
-    };
-    // The adopted files survive through their hard links.
-    old.map(|old| database.delete_keyspace(old)).transpose().map_err(failed)?;
-    Ok(objects)
+/// Opens the tables of objects, or creates them in a new engine.
+fn open_objects(folder: &Path, settings: Settings, meta: &Views) -> Result<SsTables, OpenError> {
+    match SsTables::open(folder, settings)? {
+        Some(objects) => Ok(objects),
+        None if meta.keyspace.tree.table_count() > 0 => Err(OpenError::corrupt(folder, "its manifest is missing")),
+        None => SsTables::create(folder, settings, &[]),
+    }
 }
 
 impl Snapshot {
@@ -396,7 +381,7 @@ mod tests {
         assert!(tables.disk_bytes() > 0);
     }
 
-    /// Release 0.1 can leave overlapping runs and tombstones, which may or may not have been compacted.
+    /// A keyspace can have overlapping runs and tombstones, which may or may not have been compacted.
     #[test]
     fn the_objects_of_a_fjall_keyspace_are_adopted() {
         let folder = tempfile::tempdir().unwrap();

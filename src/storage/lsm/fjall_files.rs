@@ -55,7 +55,7 @@ pub(super) fn remove(folder: &Path) -> Result<(), FileError> {
 }
 
 /// Classifies an error of the database in `folder` during a start.
-pub(super) fn open_error(folder: &Path, error: ::fjall::Error) -> OpenError {
+pub(in crate::storage) fn open_error(folder: &Path, error: ::fjall::Error) -> OpenError {
     use ::fjall::Error::*;
     match error {
         Locked => OpenError::Locked { dir: folder.into() },

@@ -40,7 +40,7 @@ pub(super) fn open_tables(
             opened => return opened,
         },
     };
-    // Release 0.1 kept the objects in fjall's database, too.
+    // Without its own tables, the directory has not been migrated yet, and fjall's database holds the objects too.
     let can_reset = has_manifest(&objects)? && log_folder.try_exists().at(log_folder)?;
     let Some(synced) = synced.filter(|_| can_reset) else { return Err(error) };
     let Some(first) = wal_replay::oldest_sequence(log_folder)? else { return Err(error) };

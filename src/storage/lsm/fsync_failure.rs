@@ -11,14 +11,15 @@
 //! After a power failure, the log files themselves show what they contain.
 //!
 //! # Contract
-//! When several threads fsync the log at once, the kernel may report an error to only one of them. The others learn of
-//! it from [`FsyncFailure::force`] and [`FsyncFailure::confirm`].
+//! The kernel reports an error once to each handle that was open at the time. Fsyncs may therefore
+//! [overlap](FsyncFailure::force_concurrently) only if each has such a handle to itself. Any other fsync may leave its
+//! error to another thread, and learns of it from [`FsyncFailure::force`] or [`FsyncFailure::confirm`].
 
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::Mutex;
+use parking_lot::RwLock;
 
 use crate::storage::data_dir::checksummed_file::{self, FileError};
 
@@ -28,7 +29,7 @@ const NAME: &str = "doubt";
 pub(super) struct FsyncFailure {
     folder: PathBuf,
     /// Held during an fsync of the log.
-    forcing: Mutex<()>,
+    forcing: RwLock<()>,
     raised: AtomicBool,
     /// The last record that was committed.
     committed: AtomicU64,
@@ -36,7 +37,7 @@ pub(super) struct FsyncFailure {
 
 impl FsyncFailure {
     pub(super) fn new(folder: PathBuf) -> FsyncFailure {
-        FsyncFailure { folder, forcing: Mutex::new(()), raised: AtomicBool::new(false), committed: AtomicU64::new(0) }
+        FsyncFailure { folder, forcing: RwLock::new(()), raised: AtomicBool::new(false), committed: AtomicU64::new(0) }
     }
 
     /// Records the sequence number of the last committed record.
@@ -51,16 +52,24 @@ impl FsyncFailure {
 
     /// Runs an fsync of the log, one caller at a time. Fails if any earlier fsync has failed.
     pub(super) fn force(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let _alone = self.forcing.lock();
+        let _alone = self.forcing.write();
         self.check()?;
         sync().inspect_err(|_| self.raise())
+    }
+
+    /// Like [`FsyncFailure::force`], for an fsync through a handle that no other thread uses.
+    pub(super) fn force_concurrently(&self, sync: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let _shared = self.forcing.read();
+        self.check()?;
+        sync().inspect_err(|_| self.raise())?;
+        self.check()
     }
 
     /// Checks that the result of an fsync made outside [`FsyncFailure::force`] can be trusted.
     pub(super) fn confirm(&self, synced: io::Result<()>) -> io::Result<()> {
         // Wait for any concurrent fsync, because the kernel may have reported this fsync's error to that thread
         // instead.
-        let _alone = self.forcing.lock();
+        let _alone = self.forcing.write();
         synced.inspect_err(|_| self.raise())?;
         self.check()
     }

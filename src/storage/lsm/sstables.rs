@@ -37,8 +37,8 @@ mod table;
 mod tree;
 mod version;
 
-pub(super) use manifest::has_manifest;
-pub(super) use tree::{Settings, SsTables, TableSnapshot};
+pub(in crate::storage) use manifest::{MANIFEST, has_manifest};
+pub(in crate::storage) use tree::{Settings, SsTables, TableSnapshot};
 
 #[cfg(test)]
 pub(super) mod tests;

@@ -11,7 +11,8 @@
 //! 4      CRC32 of the preceding 16 bytes
 //! ```
 //!
-//! Each record is one commit; see [`wal_record`].
+//! Each record is one commit; see [`wal_record`]. Zeros may follow the last one: while fsyncs are small, the segment is
+//! filled in advance, so that an fsync need not also save the file's size and its new blocks.
 //!
 //! The checksummed file `outdated` holds the sequence number of the last record that was superseded by a
 //! [rewrite](super::wal_rewrite). Records up to that number are ignored, even if no SSTable contains them.
@@ -26,6 +27,7 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -35,7 +37,7 @@ use super::settings::FULL_TABLES_MAX;
 use super::value_files::ValueFiles;
 use super::wal_record::{self, DiffBase};
 use crate::storage::data_dir::checksummed_file::{self, FileError};
-use crate::storage::engine::Write;
+use crate::storage::engine::{FSYNCS_MAX, Write};
 
 const OUTDATED: &str = "outdated";
 
@@ -44,10 +46,35 @@ pub(super) const MAGIC: [u8; 7] = *b"DYNLOG\0";
 pub(super) const FORMAT: u8 = 4;
 pub(super) const HEADER_BYTES: usize = 20;
 
+/// The zeros with which a segment is extended. One fsync has to write them, so more would delay it.
+static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
+
+/// A segment is filled only while an fsync covers fewer bytes than this, because filling writes each block twice.
+const SMALL_FSYNC_BYTES: u64 = 32 << 10;
+
+/// The part of the newest segment that is in use.
+#[derive(Default)]
+struct Extent {
+    /// The end of the last record.
+    written: u64,
+    /// The end of the zeros, if it is beyond that.
+    filled: u64,
+    /// The value of `written` when the last fsync began.
+    synced: u64,
+    /// The number of consecutive small fsyncs.
+    small_fsyncs: u32,
+}
+
+/// After this many consecutive small fsyncs, more are likely to follow.
+const SMALL_FSYNCS_MIN: u32 = 16;
+
 /// The writer of the log.
 pub(super) struct Wal {
     number: u64,
     file: Arc<File>,
+    extent: Extent,
+    /// Further handles of `file`, one for each [concurrent](super::fsync_failure) fsync.
+    handles: Vec<Arc<File>>,
     /// The number of bytes that a replay of the newest segment processes.
     bytes: u64,
     /// Older segments whose tails may not be durable yet.
@@ -70,6 +97,7 @@ pub(super) type Unsynced = (u64, Arc<File>);
 /// An empty segment whose directory entry is already durable.
 pub(super) struct PreallocatedSegment {
     pub(super) number: u64,
+    path: PathBuf,
     file: File,
 }
 
@@ -85,7 +113,7 @@ impl PreallocatedSegment {
         while made.len() < count {
             match File::options().create_new(true).write(true).open(path(folder, number)) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-                file => made.push(PreallocatedSegment { number, file: file? }),
+                file => made.push(PreallocatedSegment { number, path: path(folder, number), file: file? }),
             }
             number += 1;
         }
@@ -148,17 +176,26 @@ impl PreallocatedSegments {
 impl Wal {
     /// Continues the replayed log in a new segment.
     pub(super) fn open(folder: &Path, number: u64, next_sequence: u64, unsynced: Vec<Unsynced>) -> io::Result<Wal> {
-        let PreallocatedSegment { number, file } = PreallocatedSegment::make_one(folder, number)?;
-        let file = begun(file, next_sequence)?;
-        let folder = Arc::new(File::open(folder)?);
-        let (bytes, unsynced_values) = (HEADER_BYTES as u64, Vec::new());
-        Ok(Wal { number, file, bytes, unsynced, unsynced_values, folder, next_sequence, record: Vec::new() })
+        let PreallocatedSegment { number, path, file } = PreallocatedSegment::make_one(folder, number)?;
+        Ok(Wal {
+            number,
+            handles: open_handles(&path),
+            file: begun(file, next_sequence)?,
+            extent: Extent { written: HEADER_BYTES as u64, ..Extent::default() },
+            bytes: HEADER_BYTES as u64,
+            unsynced,
+            unsynced_values: Vec::new(),
+            folder: Arc::new(File::open(folder)?),
+            next_sequence,
+            record: Vec::new(),
+        })
     }
 
     /// Makes the log discard all further writes and fail every fsync.
     #[cfg(test)]
     pub(super) fn forget(&mut self) {
         self.file = Arc::new(File::options().write(true).open("/dev/null").expect("it is there"));
+        self.handles.clear();
     }
 
     /// The number of the newest segment.
@@ -206,7 +243,9 @@ impl Wal {
             from = *place;
         }
         file.write_all(&self.record[from..])?;
-        let bytes = self.record.len() + bytes_elsewhere + apart.iter().map(|(_, value)| value.len()).sum::<usize>();
+        let written = self.record.len() + apart.iter().map(|(_, value)| value.len()).sum::<usize>();
+        self.extend(written as u64);
+        let bytes = written + bytes_elsewhere;
         // A replay rebuilds the whole value from each diff, so its time depends on that size.
         self.bytes += bytes.max(writes.iter().map(|write| write.keyed.bytes()).sum()) as u64;
         self.next_sequence += 1;
@@ -214,6 +253,33 @@ impl Wal {
             self.record = Vec::new();
         }
         Ok(bytes as u64)
+    }
+
+    /// Records that a record was appended, and adds zeros after it if the last ones are used up.
+    fn extend(&mut self, bytes: u64) {
+        let extent = &mut self.extent;
+        extent.written += bytes;
+        let is_worthwhile =
+            extent.small_fsyncs >= SMALL_FSYNCS_MIN && extent.written - extent.synced < SMALL_FSYNC_BYTES;
+        if extent.written >= extent.filled && is_worthwhile {
+            // The zeros only save time. If the disk has no room for them, it may still have room for records.
+            let _ = self.file.write_all_at(&ZEROS, extent.written);
+            extent.filled = extent.written + ZEROS.len() as u64;
+        }
+    }
+
+    /// Records that an fsync of everything that is written is about to start.
+    pub(super) fn begin_fsync(&mut self) {
+        let extent = &mut self.extent;
+        let is_small = extent.written - extent.synced < SMALL_FSYNC_BYTES;
+        extent.small_fsyncs = if is_small { extent.small_fsyncs.saturating_add(1) } else { 0 };
+        extent.synced = extent.written;
+    }
+
+    /// A handle of the newest segment that no other fsync is using. Returns `None` if other files need an fsync too.
+    pub(super) fn own_handle(&self) -> Option<Arc<File>> {
+        let is_enough = self.unsynced.is_empty() && self.unsynced_values.is_empty();
+        self.handles.iter().find(|handle| is_enough && Arc::strong_count(handle) == 1).cloned()
     }
 
     /// Returns the files that need an fsync: the value files first, then the segments from oldest to newest.
@@ -242,13 +308,15 @@ impl Wal {
     /// Starts a new segment. Returns the files before `needed_from`, which no longer need an fsync. The caller closes
     /// them, because closing the last handle of a deleted file blocks on the disk.
     pub(super) fn rotate(&mut self, spare: PreallocatedSegment, needed_from: u64) -> io::Result<Vec<Unsynced>> {
-        let PreallocatedSegment { number, file } = spare;
+        let PreallocatedSegment { number, path, file } = spare;
+        let handles = open_handles(&path);
         let file = begun(file, self.next_sequence)?;
         let is_needless = |(number, _): &mut Unsynced| *number < needed_from;
         let values = self.unsynced_values.extract_if(.., is_needless);
         let dropped = self.unsynced.extract_if(.., is_needless).chain(values).collect();
         self.unsynced.push((self.number, std::mem::replace(&mut self.file, file)));
-        (self.number, self.bytes) = (number, HEADER_BYTES as u64);
+        (self.number, self.bytes, self.handles) = (number, HEADER_BYTES as u64, handles);
+        self.extent = Extent { written: HEADER_BYTES as u64, ..Extent::default() };
         Ok(dropped)
     }
 }
@@ -275,6 +343,11 @@ pub(super) fn outdated(folder: &Path) -> Result<u64, FileError> {
         }
         Err(error) => Err(error),
     }
+}
+
+/// Opens the handles for concurrent fsyncs. If the process is short of descriptors, fewer fsyncs overlap.
+fn open_handles(path: &Path) -> Vec<Arc<File>> {
+    (0..FSYNCS_MAX).filter_map(|_| File::options().write(true).open(path).ok()).map(Arc::new).collect()
 }
 
 /// Writes a segment's header.
@@ -311,7 +384,6 @@ mod tests {
     use super::*;
     use crate::storage::engine::Keyspace;
     use bytes::Bytes;
-    use std::os::unix::fs::FileExt;
 
     fn write(number: u64) -> Write {
         let value = number.is_multiple_of(3).then(|| Bytes::from(vec![number as u8; 40]));
@@ -439,6 +511,38 @@ mod tests {
         assert_eq!((log.number(), log.next_sequence()), (2, 5));
         append(&mut log);
         assert_eq!(sequences(&replay(folder.path(), 0).unwrap(), 0), [1, 2, 3, 4, 5]);
+    }
+
+    #[test]
+    fn small_fsyncs_write_into_zeros_and_a_hole_in_the_tail_ends_the_log() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut log = logged(folder.path(), &[0]);
+        let length = || std::fs::metadata(path(folder.path(), 1)).unwrap().len();
+        let append_and_sync = |log: &mut Wal| {
+            append(log);
+            log.begin_fsync();
+        };
+        (0..=SMALL_FSYNCS_MIN).for_each(|_| append_and_sync(&mut log));
+        let filled = length();
+        append_and_sync(&mut log);
+        assert!(length() == filled && filled > log.bytes(), "the record did not extend the file");
+        let (intact, hole) = (log.next_sequence() - 1, log.bytes());
+        (0..3).for_each(|_| append(&mut log));
+        assert_eq!(sequences(&replay(folder.path(), 0).unwrap(), 0).len() as u64, intact + 3);
+
+        log.file.write_all_at(&[0; 30], hole).unwrap();
+        drop(logged(folder.path(), &[1]));
+        assert_eq!(sequences(&replay(folder.path(), 0).unwrap(), 0).len() as u64, intact + 1);
+    }
+
+    #[test]
+    fn concurrent_fsyncs_never_share_a_handle() {
+        let folder = tempfile::tempdir().unwrap();
+        let mut log = logged(folder.path(), &[1]);
+        let taken: Vec<_> = std::iter::from_fn(|| log.own_handle()).take(FSYNCS_MAX + 1).collect();
+        assert_eq!(taken.len(), FSYNCS_MAX);
+        rotate(folder.path(), &mut log, 0);
+        assert!(log.own_handle().is_none(), "the previous segment needs an fsync too");
     }
 
     #[test]

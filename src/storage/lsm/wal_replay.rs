@@ -191,8 +191,10 @@ fn read(
                 values.extend(numbers);
                 (bytes, Some(writes))
             }
-            None if sequence != *next_sequence || !checks.was_synced(sequence)? => break,
             None => {
+                if sequence != *next_sequence || !checks.was_synced(sequence)? || records.is_blank()? {
+                    break;
+                }
                 let record = records.skip_damaged(sequence)?;
                 let salvaged = record.and_then(|record| Some((record.len(), checks.salvager.salvage(&record)?)));
                 let Some((bytes, writes)) = salvaged else {
@@ -310,6 +312,12 @@ impl Records {
         self.left == 0 && self.next == self.piece.len()
     }
 
+    /// Whether only zeros are left, as after the last record of a segment that was filled in advance.
+    fn is_blank(&mut self) -> Result<bool, FileError> {
+        let rest = self.ahead(PIECE_BYTES)?;
+        Ok(rest.iter().all(|byte| *byte == 0) && self.left == 0)
+    }
+
     /// Returns the next record without verifying it. Returns `None` if the file is shorter than the record's header
     /// claims.
     fn peek(&mut self) -> Result<Option<&[u8]>, FileError> {
@@ -327,7 +335,7 @@ impl Records {
         let Some(record) = self.peek()?.map(<[u8]>::to_vec) else { return Ok(None) };
         self.next += record.len();
         let continues = self.peek()?.and_then(wal_record::sequence) == Some(sequence + 1);
-        Ok((continues || self.is_at_end()).then_some(record))
+        Ok((continues || self.is_blank()?).then_some(record))
     }
 
     /// The next record, if it is intact and has this sequence number.

@@ -88,7 +88,7 @@ impl Setup {
         io_threads: 1,
         distances_ms: DISTANCES_MS,
         wrong_clocks: true,
-        appendfsync: "everysec",
+        appendfsync: "always",
         fsync_ms: None,
         subscribers: false,
         regions: None,
@@ -120,7 +120,8 @@ impl Scenario {
         let (appendfsync, fsync_ms) = match random.below(6) {
             0 => ("always", Some(10)),
             1 => ("everysec", Some(100)),
-            _ => ("everysec", None),
+            2 => ("everysec", None),
+            _ => ("always", None),
         };
         let farthest_ms = *random.pick(&[0, 5, 15, 25]);
         let mut setup = Setup {

@@ -59,10 +59,10 @@ pub const RULES: &[Rule] = &[
     },
     Rule {
         name: "DynamisWritesAtRisk",
-        severity: "critical",
-        conditions: &[grew("dynamis_unsure_waits_expired_total", 5)],
-        problem: "{node} has lost power, and serves keys whose latest writes only a missing node may have.",
-        remedy: "Start the missing node, and check the last writes before the power failure.",
+        severity: "warning",
+        conditions: &[Condition::Above("dynamis_replies_before_fsync", 0.0)],
+        problem: "{node} replies before its writes are on disk, so a power failure can lose acknowledged writes.",
+        remedy: "Run CONFIG SET appendfsync always there, and remove appendfsync from its configuration.",
     },
     Rule {
         name: "DynamisKeysAwaitNode",
@@ -162,6 +162,14 @@ pub const RULES: &[Rule] = &[
         conditions: &[Condition::Above("dynamis_tombstones_held_ratio", 0.1)],
         problem: "{culprit} holds back tombstones that take more than a tenth of the space of {node}.",
         remedy: "Bring it back, free its disk, or remove it with CLUSTER FORGET.",
+    },
+    Rule {
+        name: "DynamisKeysEvicted",
+        severity: "warning",
+        conditions: &[grew("dynamis_evicted_keys_total", 15)],
+        problem: "In the last 15 minutes, {node} deleted keys to stay within maxdisk.",
+        remedy: "Unless the cluster is a cache, run CONFIG SET maxmemory-policy noeviction, and remove the policy from \
+                 the configuration.",
     },
     Rule {
         name: "DynamisDiskFilling",

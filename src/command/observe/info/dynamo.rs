@@ -6,10 +6,12 @@ use crate::command::Server;
 use crate::command::dynamis::backup::{last_backup_age_s, origin};
 use crate::command::dynamis::regions;
 use crate::command::observe::{background, margins};
+use crate::config::StorageEngine;
 use crate::coordinator::read_leases;
 use crate::domain::ring_config::Phase;
 use crate::peer::handshake::PROTOCOL_LEVEL;
 use crate::repair::stability;
+use crate::storage::commit::store::Fsync;
 use crate::storage::damage_log;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -123,8 +125,8 @@ section! {
         => gauge("dynamis_unsure_drafts", "Keys with an interrupted write of this node that only another node may have."),
     "unsure_waits": server.coordinator.participant.unsure_waits.load(Relaxed)
         => counter("dynamis_unsure_waits_total", "Times a copy did not count, because an absent node may have a newer one."),
-    "unsure_waits_expired": server.coordinator.participant.unsure_waits_expired.load(Relaxed)
-        => counter("dynamis_unsure_waits_expired_total", "Times a copy counted only because the wait for an absent node had run out."),
+    "replies_before_fsync": u8::from(server.config.load().storage_engine != StorageEngine::Memory && replica.store().fsync() != Fsync::Always)
+        => gauge("dynamis_replies_before_fsync", "1 if this node has a disk, but its appendfsync is not always."),
     "transaction_groups": server.coordinator.executor.committed.load(Relaxed)
         => counter("dynamis_transaction_groups_total", "Groups of transactions that this node committed."),
     "transactions_recovered": server.coordinator.participant.recovered.load(Relaxed)
@@ -224,11 +226,8 @@ section! {
         => gauge("dynamis_cluster_watermark_lag_seconds",
             "Age of the cluster's watermark, up to which every home node has every write on disk.").per(1_000.0),
     "cluster_watermark_held_by": holder,
-    "mark_lag_ms": watermark_lag_ms,
-    "mark_held_by": holder,
     "stability_round": u8::from(stable.in_round)
         => gauge("dynamis_stability_round", "1 during a round in which every pair of home nodes runs one exchange."),
-    "settling_round": u8::from(stable.in_round),
     "clocks_wrong": replica.clock.time.wrong_clocks().len()
         => gauge("dynamis_clocks_wrong", "Nodes whose clock offset currently exceeds the allowed limit."),
     "clocks_disputed": u8::from(replica.clock.time.dispute().is_some())
@@ -240,7 +239,6 @@ section! {
             "Correction that this node applies to its system clock.").per(1_000.0).signed(),
     "rebuilding": u8::from(replica.is_rebuilding())
         => gauge("dynamis_rebuilding", "1 while this node is rebuilding lost copies from other nodes."),
-    "filling": u8::from(replica.is_rebuilding()),
     "lost_slots": replica.lost_slot_count()
         => gauge("dynamis_lost_slots", "Slots that lost data and are refused until DYN.ACCEPTLOSS is run."),
     "backfill_running": u8::from(replica.is_backfilling())

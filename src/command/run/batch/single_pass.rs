@@ -391,9 +391,10 @@ impl Pass<'_> {
         self.answers.truncate(waiting.get(next).map_or(usize::MAX, |left| left.at));
         self.steers_throttle = !state.is_background();
         Some(committed.unwrap_or_else(|failed| {
-            for Waiting { at, .. } in waiting[..next].iter().filter(|one| one.writes) {
+            for Waiting { at, writes, .. } in &waiting[..next] {
                 if !matches!(self.answers[*at].reply, Reply::Error(_)) {
-                    self.answers[*at].reply = failure::reply(failed.clone());
+                    let reply = if *writes { failure::reply } else { failure::reply_to_read };
+                    self.answers[*at].reply = reply(failed.clone());
                 }
             }
             Waits::default()

@@ -3,7 +3,8 @@
 //!
 //! # Contract
 //! - Each operation has taken effect when its outcome is passed on, and the next one starts only after that.
-//! - The writes share one commit. No outcome may reach a client before it has ended.
+//! - The writes share one commit. No outcome may reach a client before it has ended, and before the writes that were
+//!   read are fsynced.
 //! - Outcomes, counters and the acknowledgements for WAIT are the same as with an
 //!   [`InFlightBatch`](crate::coordinator::request::in_flight_batch::InFlightBatch). `src/node/tests.rs` runs both.
 
@@ -28,10 +29,12 @@ use crate::replica::write::apply::OtherCopies;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 /// The most atomic runs of writes between the reads of one batch. The store checks each against all earlier writes.
 const ATOMIC_RUNS_MAX: usize = 8;
@@ -46,11 +49,13 @@ pub struct Uncommitted {
     /// Ring changes and garbage collection wait for it.
     epoch: Option<EpochGuard>,
     writes: u64,
+    /// The earlier writes that the outcomes may show.
+    unsynced: UnsyncedReads,
 }
 
 impl Coordinator {
     /// Runs a client's operations on a single node, unless one of them would have to wait before it starts.
-    /// Nothing has happened if it returns `None`. A failure applies to every write that has run.
+    /// Nothing has happened if it returns `None`. A failure applies to every operation that has run.
     pub async fn run_at_once(
         self: &Arc<Self>,
         operations: &mut [Operation],
@@ -70,8 +75,13 @@ impl Coordinator {
         }
         caller.read_budget.inspect(|read_budget| set_allowances(operations, read_budget));
         let Some(mut writes) = BatchWrites::of(&self.interests, operations, caller.state, None) else {
-            let _pass = self.try_admit(operations.iter(), caller)?;
-            return self.run_locally(operations, caller, &mut receive).map(|_| Ok(Waits::default()));
+            let pass = self.try_admit(operations.iter(), caller)?;
+            let reads = self.run_locally(operations, caller, &mut receive)?;
+            drop(pass);
+            return Some(match reads.unsynced.is_empty() {
+                true => Ok(Waits::default()),
+                false => Box::pin(reads.commit(self, caller)).await,
+            });
         };
         if is_large(reserved_bytes(self, operations)) || self.replica.clock.awaits_lease() {
             return None;
@@ -122,10 +132,18 @@ impl Coordinator {
         if operations.len() > ATOMIC_RUNS_MAX && runs().filter(|run| is_atomic(run)).count() > ATOMIC_RUNS_MAX {
             return None;
         }
-        let mut uncommitted = Uncommitted { batch: Batch::new(), epoch, writes: 0 };
+        let mut uncommitted = Uncommitted { batch: Batch::new(), epoch, writes: 0, unsynced: UnsyncedReads::default() };
         note_taken();
         let (ctx, mut reads) = (Ctx { coordinator: self, view: &view, read_budget, is_shared: false, frozen_ms }, 0);
-        let Uncommitted { batch, writes, .. } = &mut uncommitted;
+        let Uncommitted { batch, writes, unsynced, .. } = &mut uncommitted;
+        let mut keys = operations.iter().map(|operation| operation.key.as_bytes());
+        let receive: Receive<'_> = &mut |outcome| {
+            let key = keys.next().expect("each operation has one outcome");
+            if outcome.may_show_state() {
+                replica.store().note_read(unsynced, key);
+            }
+            receive(outcome)
+        };
         runs().all(|run| match run[0].kind.is_read() {
             true => {
                 run.iter().all(|read| receive(ctx.read_local(read).inspect(|_| reads += 1).unwrap_or(Outcome::Raced)))
@@ -172,9 +190,16 @@ fn write(ctx: &Ctx<'_>, run: &[Operation], (batch, count): (&mut Batch, &mut u64
 
 impl Uncommitted {
     pub async fn commit(self, coordinator: &Arc<Coordinator>, caller: Caller<'_>) -> Result<Waits, Failure> {
-        let Uncommitted { batch, epoch, writes } = self;
+        let Uncommitted { batch, epoch, writes, mut unsynced } = self;
+        batch.exclude_from(&mut unsynced);
         if batch.is_empty() {
-            return Ok(Waits::default());
+            drop(epoch);
+            let begun = (!unsynced.is_empty()).then(Instant::now);
+            unsynced.synced().await?;
+            return Ok(Waits {
+                fsync_us: begun.map_or(0, |begun| begun.elapsed().as_micros() as u64),
+                ..Waits::default()
+            });
         }
         assert!(epoch.is_some(), "a write enters its epoch before it is stored");
         let ((sender, committed), own) = (oneshot::channel(), coordinator.clone());
@@ -188,7 +213,10 @@ impl Uncommitted {
             // The connection may have closed, but what it wrote remains in effect.
             let _ = sender.send(result);
         });
-        let result = committed.await.unwrap_or(Err(StorageError::Stopped));
+        let mut result = committed.await.unwrap_or(Err(StorageError::Stopped));
+        if result.is_ok() && unsynced.synced().await.is_err() {
+            result = Err(StorageError::Overtaken);
+        }
         caller.acks().iter().for_each(|acks| acks.note_ended(0));
         result.map(|Committed { fsync_us, .. }| Waits { fsync_us, ..Waits::default() }).map_err(|error| {
             coordinator.stats.quorums_missed.fetch_add(writes, Relaxed);

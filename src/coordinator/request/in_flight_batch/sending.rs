@@ -11,13 +11,14 @@ use crate::peer::link::CallError;
 use crate::runtime::env::spawn;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// When a frame was sent, how long its response took, and whether it contained reads.
 struct Timing {
@@ -40,6 +41,18 @@ impl InFlightBatch {
         self.coordinator.replica.submit(batch, sync, done);
     }
 
+    /// Continues a quorum read once this node's copy is fsynced.
+    fn await_own_fsync(self: &Arc<Self>, at: u32, unsynced: UnsyncedReads) {
+        let (in_flight, epoch, begun) = (self.clone(), self.epoch.upgrade(), Instant::now());
+        spawn(async move {
+            let _epoch = epoch;
+            // The operation looks at the outcome itself, because it may have started again meanwhile.
+            let _ = unsynced.synced().await;
+            let cause = Cause::Own { fsync_us: begun.elapsed().as_micros() as u64 };
+            in_flight.event(&[at], cause, |op, ctx, outbound, at| op.own_fsync_ended(at, ctx, outbound));
+        });
+    }
+
     /// Sends the collected messages. The caller must not hold the batch's lock.
     pub(super) fn send(self: &Arc<Self>, outbound: Outbound) {
         if outbound.is_empty() {
@@ -48,6 +61,7 @@ impl InFlightBatch {
         for (node, ops) in outbound.away {
             self.forward(node, ops);
         }
+        outbound.unsynced.into_iter().for_each(|(at, unsynced)| self.await_own_fsync(at, unsynced));
         let now = Instant::now();
         let _ = self.sent.set(now);
         if !outbound.drafts.is_empty() {
@@ -56,11 +70,6 @@ impl InFlightBatch {
         let left = self.deadline().saturating_duration_since(now);
         for (node, frame) in outbound.frames {
             let Frame { requests, ops, hurry, reads } = frame;
-            if usize::from(node) == self.view.me {
-                // This node has already stored its copy, so the frame only asks for an fsync.
-                self.commit(Batch::new(), true, ops);
-                continue;
-            }
             let (in_flight, epoch) = (self.clone(), self.epoch.upgrade());
             self.unanswered.fetch_add(1, Ordering::Relaxed);
             // Leave time to try another node, if there is one.
@@ -175,7 +184,7 @@ impl InFlightBatch {
         }
     }
 
-    /// Reads do not wait for the commit, because this node's disk may have stalled.
+    /// This node's disk may stall, so another home node gets the result if the fsync takes too long.
     fn repair_own(self: &Arc<Self>, repairs: Vec<Arc<ReadRepair>>) {
         let (replica, mut batch) = (&self.coordinator.replica, Batch::new());
         let results = Vec::from_iter(repairs.iter().map(|repair| {
@@ -185,8 +194,18 @@ impl InFlightBatch {
             self.coordinator.stats.read_repairs.fetch_add(merged.is_ok().into(), Ordering::Relaxed);
             merged.err().is_none_or(|refusal| has_result(&Response::Refused(refusal)))
         }));
+        let mut unsynced = UnsyncedReads::default();
+        repairs.iter().for_each(|repair| replica.store().note_read(&mut unsynced, repair.key.as_bytes()));
         replica.submit(batch, false, |_| {});
-        self.repaired(repairs, results.into_iter());
+        if unsynced.is_empty() {
+            return self.repaired(repairs, results.into_iter());
+        }
+        let (in_flight, epoch, patience) = (self.clone(), self.epoch.upgrade(), self.coordinator.request_timeout() / 2);
+        self.extend_deadline(Instant::now() + patience, 0);
+        spawn(async move {
+            let (_epoch, is_synced) = (epoch, timeout(patience, unsynced.synced()).await == Ok(Ok(())));
+            in_flight.repaired(repairs, results.into_iter().map(|has_result| has_result && is_synced));
+        });
     }
 
     /// Counts one node's responses. Each of the `results` is true if that node has the result of the read.

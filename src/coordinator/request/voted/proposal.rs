@@ -24,6 +24,7 @@ use crate::membership::view::View;
 use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::offer::{Budget, LARGE_BYTES_MIN, NoOffer, Offer, Offered};
 use crate::storage::commit::batch::Batch;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use bytes::Bytes;
 use smallvec::SmallVec;
 use std::sync::atomic::Ordering::Relaxed;
@@ -135,6 +136,8 @@ pub struct Actions {
     pub replies: Replies,
     /// The writes that some home node lacks, each with the operations that still need acknowledgements.
     pub unreplicated: Vec<(Unreplicated, Operations)>,
+    /// The operations that have changed nothing, and whose replies wait for the fsync of the state that they show.
+    pub unsynced: Vec<(UnsyncedReads, Operations)>,
     pub has_closed: bool,
     /// The logged drafts that have lost, and that a restart must not offer again.
     pub refused: Vec<Refused>,
@@ -315,7 +318,7 @@ impl Proposal {
             self.offer.record.take_if(|_| !view.has_regions() && !is_moving);
         }
         if !self.operations.is_empty() {
-            self.reply((coordinator, view), &mut actions.replies);
+            self.reply((coordinator, view), actions);
         }
         if effects.fails {
             self.fail((coordinator, view), actions);
@@ -341,18 +344,22 @@ impl Proposal {
     }
 
     /// Replies to the operations that have their quorums.
-    fn reply(&mut self, (coordinator, view): (&Coordinator, &View), replies: &mut Replies) {
+    fn reply(&mut self, (coordinator, view): (&Coordinator, &View), actions: &mut Actions) {
         let finished: Operations;
-        if self.draft.satisfies(self.policy.w, self.policy.dw) {
+        if self.draft.satisfies(self.policy.w) {
             finished = std::mem::take(&mut self.operations);
         } else if self.has_lower_w {
-            let has_quorum = |queued: &Queued| self.draft.satisfies(policy(view, &queued.operation).w, self.policy.dw);
+            let has_quorum = |queued: &Queued| self.draft.satisfies(policy(view, &queued.operation).w);
             (finished, self.operations) = std::mem::take(&mut self.operations).into_iter().partition(has_quorum);
         } else {
             return;
         }
         coordinator.stats.drafted.add(finished.len() as u64);
-        replies.succeed(finished);
+        let has_only_read = self.draft.effect == Effect::None;
+        match has_only_read.then(|| coordinator.replica.store().unsynced(self.key.as_bytes())).flatten() {
+            Some(unsynced) => actions.unsynced.push((unsynced, finished)),
+            None => actions.replies.succeed(finished),
+        }
     }
 
     /// Stores or discards the draft. Returns false if the store has refused it.

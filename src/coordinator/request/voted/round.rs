@@ -31,6 +31,7 @@ use crate::replica::write::offer::{Budget, Offered};
 use crate::runtime::env::boxed;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
+use crate::storage::commit::unsynced::{NotSynced, UnsyncedReads};
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -303,7 +304,8 @@ impl Round {
             state.turn = None;
         }
         drop(state);
-        let Actions { batch, committing, replies, unreplicated, has_closed, refused, sync } = actions;
+        let Actions { batch, committing, replies, unreplicated, unsynced, has_closed, refused, sync } = actions;
+        unsynced.into_iter().for_each(|(unsynced, operations)| self.reply_after_fsync(unsynced, operations));
         if !unreplicated.is_empty() {
             self.replicate(unreplicated);
         }
@@ -323,6 +325,18 @@ impl Round {
             self.coordinator.schedule_drafts();
         }
         effects
+    }
+
+    /// Replies to operations that have changed nothing. They run again if the state that they have read is not saved.
+    fn reply_after_fsync(&self, unsynced: UnsyncedReads, operations: Operations) {
+        self.runtime.spawn(boxed(async move {
+            let (begun, mut replies) = (Instant::now(), Replies::default());
+            match unsynced.synced().await {
+                Ok(()) => replies.succeed(operations),
+                Err(NotSynced) => replies.decline(operations),
+            }
+            replies.deliver(&[Cause::Own { fsync_us: begun.elapsed().as_micros() as u64 }]);
+        }));
     }
 
     fn end_refused(&self, refused: Vec<Refused>, are_void: impl Future<Output = bool> + Send + 'static) {
@@ -388,12 +402,12 @@ fn add_offer(
         frame.requests.read(key, offer.base);
         match &offer.state {
             Some(Offered::Object(object)) => {
-                frame.requests.write(key, patch.as_ref().unwrap_or(object), policy.dw > 1, None, gc_watermark)
+                frame.requests.write(key, patch.as_ref().unwrap_or(object), policy.dw > 0, None, gc_watermark)
             }
             Some(Offered::Changes(changes)) => {
-                frame.requests.write_changes(key, changes, policy.dw > 1, None, gc_watermark)
+                frame.requests.write_changes(key, changes, policy.dw > 0, None, gc_watermark)
             }
-            Some(Offered::Metadata(head)) => frame.requests.write_head(key, head, policy.dw > 1, None, gc_watermark),
+            Some(Offered::Metadata(head)) => frame.requests.write_head(key, head, policy.dw > 0, None, gc_watermark),
             None => {}
         }
     }

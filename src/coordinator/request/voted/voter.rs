@@ -127,7 +127,7 @@ fn vote(coordinator: &Coordinator, from: NodeTag, mut requests: Vec<Request>, tr
         match write {
             _ if !admit() => return Err(Refusal::Unwritable),
             Some(write) => serving.run(write),
-            None => serving.respond(Response::Same),
+            None => serving.confirm(key),
         }
         Ok(())
     };

@@ -14,6 +14,7 @@ use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -137,10 +138,11 @@ impl State {
         coordinator: &Arc<Coordinator>,
         note: impl FnOnce(Receipt) + Send + 'static,
     ) -> Commit {
-        if let State::Alone(Alone { workspace, .. }) = self {
+        if let State::Alone(Alone { workspace, unsynced, .. }) = self {
+            let unsynced = std::mem::take(unsynced);
             return match workspace.take().filter(|(workspace, _)| !workspace.is_empty()) {
-                Some((workspace, epoch)) => apply(coordinator, workspace, epoch),
-                None => Box::pin(async { Ok(None) }),
+                Some((workspace, epoch)) => apply(coordinator, workspace, epoch, unsynced),
+                None => Box::pin(async move { Ok(unsynced.synced().await.map(|()| None)?) }),
             };
         }
         let State::Member(mut turn, written) = std::mem::replace(self, State::Ended) else {
@@ -181,7 +183,7 @@ fn prepare_commit(coordinator: &Coordinator, group: &mut RunningGroup, written: 
 }
 
 /// Applies the workspace of a single node in one atomic batch.
-fn apply(coordinator: &Arc<Coordinator>, workspace: Workspace, epoch: EpochGuard) -> Commit {
+fn apply(coordinator: &Arc<Coordinator>, workspace: Workspace, epoch: EpochGuard, unsynced: UnsyncedReads) -> Commit {
     let (mut batch, sync) = (Batch::new(), workspace.needs_fsync());
     let applied = workspace.apply(&coordinator.replica, &mut batch, coordinator.now_ms());
     let (own, (report, stored)) = (coordinator.clone(), oneshot::channel());
@@ -195,5 +197,9 @@ fn apply(coordinator: &Arc<Coordinator>, workspace: Workspace, epoch: EpochGuard
         let _ = report.send(applied.and(result.map(drop).map_err(|error| lone_failure(&error))));
     };
     coordinator.replica.submit(batch, sync, done);
-    Box::pin(async { stored.await.unwrap_or(Err(Failure::InDoubt)).map(|()| Some(0)) })
+    Box::pin(async move {
+        stored.await.unwrap_or(Err(Failure::InDoubt))?;
+        unsynced.synced().await.map_err(|_| Failure::InDoubt)?;
+        Ok(Some(0))
+    })
 }

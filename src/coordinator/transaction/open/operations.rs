@@ -168,9 +168,14 @@ impl Open {
         read_budget: Option<&Arc<ReadBudget>>,
     ) -> Option<Vec<Outcome>> {
         let (outcomes, drafts) = match &mut *self.state.lock().await {
-            State::Alone(Alone { workspace, .. }) => {
-                let (workspace, _) = workspace.as_mut()?;
-                (coordinator.run_on_drafts(workspace, operations, read_budget, self.now_ms).await, workspace.size())
+            State::Alone(alone) => {
+                let (workspace, _) = alone.workspace.as_mut()?;
+                let ran = (
+                    coordinator.run_on_drafts(workspace, operations, read_budget, self.now_ms).await,
+                    workspace.size(),
+                );
+                alone.note_reads(&coordinator.replica, operations);
+                ran
             }
             // The validation of optimistic keys may have failed since the operations were prepared.
             State::Member(..) if self.must_stop() => {
@@ -278,6 +283,9 @@ impl Open {
         }
         set_allowances(operations, read_budget);
         let outcomes = poll_once(coordinator.run_on_drafts(workspace, operations, Some(read_budget), self.now_ms))?;
+        if let State::Alone(alone) = state {
+            alone.note_reads(&coordinator.replica, operations);
+        }
         if outcomes.iter().any(needs_general_path) {
             return None;
         }

@@ -20,11 +20,10 @@ use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Respons
 use crate::dynamo::plain_write::lost_vote::LostVote;
 use crate::dynamo::standing::Standing;
 use crate::dynamo::transaction::homes::{Homes, Nodes};
-use crate::dynamo::transaction::reboot::{BOOT_WAIT, Comparison, Trust};
+use crate::dynamo::transaction::reboot::{Comparison, Trust};
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::ticks;
-use crate::storage::commit::store::Fsync;
 use futures_util::future::select;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
@@ -118,8 +117,7 @@ impl Participant {
         }
         let asked = homes.iter().map(|homes| homes.all().collect()).collect();
         let found = self.merge_copies(view, keys, asked, &|keys| Request::InspectUnlocked(keys, known.clone())).await?;
-        let (now, fsyncs_always) = (Instant::now(), self.replica.store().fsync() == Fsync::Always);
-        let uptime = self.uptime();
+        let (now, may_lack_writes) = (Instant::now(), self.may_lack_writes());
         let (mut compared, mut result) = (self.boot.compared.lock(), Ok(()));
         for ((key, homes), peers) in keys.iter().zip(&homes).zip(found) {
             // The voters of another region prove nothing about this region's writes.
@@ -129,9 +127,9 @@ impl Participant {
             }
             let others: Vec<Peer> = peers.iter().filter(|(node, _)| homes.is_read(*node)).map(|peer| peer.1).collect();
             let policy = view.policy_of(key);
-            let trust = Comparison { policy, others: &others, fsyncs_always, uptime }.trust();
-            self.report(trust);
+            let trust = Comparison { policy, others: &others, may_lack_writes }.trust();
             if trust == Trust::Withheld {
+                self.report_withheld();
                 result = Err(Response::Uncompared);
             } else if is_own {
                 if compared.len() >= COMPARED_MAX {
@@ -143,19 +141,13 @@ impl Participant {
         result
     }
 
-    fn report(&self, trust: Trust) {
-        match trust {
-            Trust::Withheld if self.unsure_waits.fetch_add(1, Relaxed).is_multiple_of(10_000) => tracing::warn!(
+    fn report_withheld(&self) {
+        if self.unsure_waits.fetch_add(1, Relaxed).is_multiple_of(10_000) {
+            tracing::warn!(
                 "this node may have lost a key's latest write in a crash or network fault, and the node that may have it \
                  does not respond; requests for such keys get NOREPLICAS; start the missing node (DYN.MEMBERS shows it), \
                  or run CLUSTER FORGET if it is gone for good"
-            ),
-            Trust::Assumed if self.unsure_waits_expired.fetch_add(1, Relaxed) == 0 => tracing::error!(
-                "this node has waited {BOOT_WAIT:?} after a power failure for a node that is still missing, and now serves \
-                 their keys without it; new writes can hide those that only the missing node has; start that node, and set \
-                 DW to rule this out"
-            ),
-            _ => {}
+            );
         }
     }
 
@@ -202,7 +194,7 @@ impl Participant {
                 true => settled.push(votes),
                 false => {
                     votes.iter().for_each(|vote| gate.narrow(vote, &absent));
-                    self.report(Trust::Withheld);
+                    self.report_withheld();
                 }
             }
         }

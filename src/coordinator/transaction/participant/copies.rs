@@ -20,9 +20,11 @@ use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
+use crate::storage::commit::unsynced::UnsyncedReads;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use tokio::time::timeout;
 
 /// How many times a catch-up waits for changes in transit or for the transfers of others.
 const WAITS_MAX: u8 = 8;
@@ -79,7 +81,7 @@ impl Participant {
     }
 
     /// Whether this node has all these copies at one instant, without a lock, and nothing in them has expired since
-    /// `read_ms`. Other threads may write meanwhile, so it compares them twice.
+    /// `read_ms`. Other threads may write meanwhile, so it compares them twice. It waits briefly for their fsync.
     pub async fn has_unlocked(&self, copies: &[(StorageKey, Digest)], read_ms: u64) -> bool {
         let keys = Vec::from_iter(copies.iter().map(|(key, _)| key.clone()));
         let (own, deadline_ms) = self.inspect_with_deadline(&keys, read_ms).await;
@@ -87,8 +89,12 @@ impl Participant {
             [own.map(|own| own.digest), self.unlocked_digest(key, read_ms)] == [Some(*digest); 2]
                 || is_broken(Mutation::ConfirmsOtherCopy)
         };
-        copies.iter().zip(own.summaries).all(is_same)
-            && deadline_ms.is_none_or(|at_ms| at_ms > self.replica.clock.now_ms())
+        let has_copies = copies.iter().zip(own.summaries).all(is_same)
+            && deadline_ms.is_none_or(|at_ms| at_ms > self.replica.clock.now_ms());
+        let mut unsynced = UnsyncedReads::default();
+        keys.iter().for_each(|key| self.replica.store().note_read(&mut unsynced, key.as_bytes()));
+        has_copies
+            && (unsynced.is_empty() || timeout(self.peers.straggler_wait(), unsynced.synced()).await == Ok(Ok(())))
     }
 
     /// Returns `None` if this node's copy is incomplete or damaged.

@@ -122,11 +122,10 @@ pub fn second_offers(view: &View, draft: &LoggedDraft, copies: impl Iterator<Ite
 }
 
 impl Participant {
-    /// Whether this node may log and offer drafts now. Release 0.7 would ignore their notes.
+    /// Whether this node may log and offer drafts now.
     pub(in crate::coordinator) fn may_log_drafts(&self) -> bool {
         // With an fsync for every commit, the note and the acceptance would have to wait for one another.
-        self.replica.is_v8_confirmed()
-            && self.replica.is_writable()
+        self.replica.is_writable()
             && !self.is_unsure()
             && !self.replica.clock.time.is_unchecked()
             && self.replica.store().fsync() != Fsync::Always

@@ -47,7 +47,7 @@ impl Participant {
     }
 
     pub(in crate::coordinator) fn forget_notes(&self, keys: impl Iterator<Item = Bytes>) {
-        let mut batch = Batch::new();
+        let mut batch = Batch::background();
         keys.for_each(|key| self.put_note(&mut batch, key, None));
         if !batch.is_empty() {
             self.replica.submit(batch, false, drop);

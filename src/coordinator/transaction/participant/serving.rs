@@ -59,7 +59,7 @@ impl Participant {
                 self.lock(group, keys, may_wait, Purpose::Report { fetched, compares }, respond)
             }
             Request::Reserve(group, keys) => self.lock(group, keys, true, Purpose::Reserve, respond),
-            Request::LockAndPropose(_) => unreachable!("this request is never admitted"),
+            Request::Unused(never) => match never {},
             Request::Offer(draft, _) => spawn_work(async move { respond(participant.vote_on(&draft).await) }),
             Request::OfferAgain(offer) => spawn_work(async move { respond(participant.vote_again(offer).await) }),
             Request::Vote(group, ballot, decision) => {

@@ -235,10 +235,9 @@ impl Indexed {
 
     /// Returns about `count` members from a cursor on, and the next cursor.
     fn page(&self, cursor: u64, count: usize) -> (Vec<Member>, u64) {
-        // Release 0.3 uses whole hashes, and takes a short cursor for a position near the start. A scan that has
-        // been on such a node keeps its long cursors, so that it starts over at most once.
-        let is_short = cursor >> CURSOR_BITS == 0 && !self.kind.is_ordered();
-        let shift = if is_short { entry::HASH_BITS - CURSOR_BITS } else { 0 };
+        let shift = if self.kind.is_ordered() { 0 } else { entry::HASH_BITS - CURSOR_BITS };
+        // As in Redis, every number is a valid cursor.
+        let cursor = if self.kind.is_ordered() { cursor } else { cursor.min((1 << CURSOR_BITS) - 1) };
         let (mut members, mut last) = (Vec::new(), None);
         for (hash, entry) in self.members.from((cursor << shift, &[])) {
             // Names that share a cursor must be returned together.

@@ -207,10 +207,10 @@ impl Untouched {
         Some(part.changed_by(vec![delta])).filter(|part| self.left > 0 || part.has_members())
     }
 
-    /// Builds the record of the whole collection, which may store its sum if `may_sum` is set.
-    pub fn splice(&self, key: &StorageKey, Record { actor_epoch, object: part }: &Record, may_sum: bool) -> Spliced {
+    /// Builds the record of the whole collection.
+    pub fn splice(&self, key: &StorageKey, Record { actor_epoch, object: part }: &Record) -> Spliced {
         let (head, sum, mut copies) = (key.as_bytes(), self.sum_with(part), Copies::default());
-        let header = (*actor_epoch, sum.filter(|_| may_sum));
+        let header = (*actor_epoch, sum);
         let keyed = summed_behind(head, header, self.bytes_with(part), |out| copies = self.encode(part, out));
         let scanned = || Packed::with_sum(&object_bytes(&keyed.slice(head.len()..)), sum).map(|new| new.totals(key));
         let totals = sum.and_then(|sum| self.totals(key, part, sum)).or_else(scanned);

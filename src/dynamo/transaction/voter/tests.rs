@@ -1,6 +1,6 @@
 use super::*;
 use crate::domain::object::digest::Digest;
-use crate::dynamo::message::transaction::{Conditional, LoggedDraft, NewState};
+use crate::dynamo::message::transaction::{LoggedDraft, NewState};
 
 const ME: NodeTag = NodeTag(2);
 const ID: GroupId = GroupId { timestamp: Hlc(10), executor: NodeTag(1) };
@@ -11,12 +11,13 @@ fn header() -> GroupHeader {
     GroupHeader { id: ID, acceptors: [1, 2, 3].map(NodeTag).into(), needs_fsync: false, includes_first_region: false }
 }
 
-fn proposal() -> Conditional {
+fn proposal() -> LoggedDraft {
     let key = StorageKey::any(0, b"key");
-    Conditional {
-        group: header(),
+    LoggedDraft {
+        id: ID,
+        last: ID.timestamp,
         bases: vec![(key.clone(), Digest(7))],
-        locked_ms: 0,
+        cutoff_ms: u64::MAX,
         writes: [Write { key, state: NewState::Object("value".into()), gc_watermark: Hlc(0) }].into(),
         records: [Record { id: REQUEST, reply: None }].into(),
     }
@@ -43,7 +44,7 @@ impl Node {
 
     /// Votes for the commit, and returns whether that fences the keys.
     fn vote(&mut self, ballot: Ballot) -> Result<bool, Response> {
-        let Conditional { group: header, writes, records, .. } = &proposal();
+        let (header, LoggedDraft { writes, records, .. }) = (&header(), &proposal());
         let commit = Decision::Commit(writes.clone());
         let request =
             VoteRequest { header, ballot, decision: Some(&commit), replies_early: true, records, is_large: false };
@@ -56,8 +57,7 @@ impl Node {
 
     /// What becomes of a lock, a draft, the two kinds of votes, `IsRunning`, `Bar` and `Remembers`.
     fn admissions(&self, condition: Condition, is_needed: bool) -> String {
-        let Conditional { bases, writes, records, .. } = proposal();
-        let draft = LoggedDraft { id: ID, last: ID.timestamp, bases, cutoff_ms: u64::MAX, writes, records };
+        let draft = proposal();
         let requests = [
             Request::Lock(header(), Vec::new(), false),
             Request::Offer(Box::new(draft), false),

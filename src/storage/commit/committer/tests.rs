@@ -6,9 +6,12 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 use crate::storage::commit::batch::Batch;
-use crate::storage::commit::store::tests::{GatedEngine, gated, outcome_of, spawn_inline_committer, store, submit};
+use crate::storage::commit::store::tests::{
+    Awaited, GatedEngine, gated, outcome_of, spawn_inline_committer, store, submit,
+};
 use crate::storage::commit::store::{Fsync, Store};
-use crate::storage::engine::Keyspace;
+use crate::storage::commit::unsynced::NotSynced;
+use crate::storage::engine::{FSYNCS_MAX, Keyspace};
 use crate::storage::key_value::KeyValue;
 use crate::storage::memory::MemoryEngine;
 use crate::storage::test_support::batch_with;
@@ -114,23 +117,61 @@ fn the_commit_thread_takes_over_during_an_fsync() {
     wait_for_inline_committer(&engine, &store);
 }
 
-#[test]
-fn batches_submitted_during_an_fsync_form_the_next_group() {
-    let (engine, store, _inline_committer) = running(Fsync::Always);
+/// Submits a batch, and waits until it is in the log.
+fn written(engine: &GatedEngine, store: &Store, key: &str) -> Awaited {
     let before = engine.threads.lock().len();
-    let held_up = engine.syncing.lock();
-    let first = submit(&store, one(&store), false);
-    until_committed(&engine, before + 1);
-    let [second, third] = [submit(&store, one(&store), false), submit(&store, one(&store), false)];
-    assert!(first.recv_timeout(Duration::from_millis(50)).is_err(), "the fsync has not finished");
+    let receiver = submit(store, batch_with(store, key, "1"), false);
+    until_committed(engine, before + 1);
+    receiver
+}
+
+/// Waits until `count` fsyncs have started.
+fn until_syncing(engine: &GatedEngine, count: usize) {
+    let begun = Instant::now();
+    while engine.syncs_begun.load(Ordering::Relaxed) < count {
+        assert!(begun.elapsed() < Duration::from_secs(5), "the fsync did not start");
+        std::thread::yield_now();
+    }
+}
+
+#[test]
+fn three_fsyncs_overlap_and_later_batches_share_the_next_one() {
+    let (engine, store, _inline_committer) = running(Fsync::Always);
+    let (before, held_up) = (engine.syncs_begun.load(Ordering::Relaxed), engine.syncing.lock());
+    let receivers = ["a", "b", "c", "d", "e"].map(|key| written(&engine, &store, key));
+    until_syncing(&engine, before + FSYNCS_MAX);
+    assert!(receivers[0].recv_timeout(Duration::from_millis(50)).is_err(), "no fsync has finished");
     drop(held_up);
-    let numbers = [first, second, third].map(|receiver| {
-        let committed = outcome_of(&receiver).unwrap();
-        assert!(committed.durable);
-        committed.number
-    });
-    assert_eq!((numbers[1] - numbers[0], numbers[2] - numbers[1]), (1, 0));
-    assert_eq!(engine.threads.lock()[before..], ["runtime", "runtime"]);
+    assert!(receivers.iter().all(|receiver| outcome_of(receiver).unwrap().durable));
+    assert_eq!(engine.syncs_begun.load(Ordering::Relaxed), before + FSYNCS_MAX + 1);
+}
+
+#[test]
+fn a_failed_fsync_fails_those_beside_it_and_the_readers_of_their_keys() {
+    let (engine, store, _inline_committer) = running(Fsync::Always);
+    let (before, held_up) = (engine.syncs_begun.load(Ordering::Relaxed), engine.syncing.lock());
+    engine.failing_sync.store(before + 1, Ordering::Relaxed);
+    let first = written(&engine, &store, "first");
+    until_syncing(&engine, before + 1);
+    let second = written(&engine, &store, "second");
+    until_syncing(&engine, before + 2);
+    let read = store.unsynced(b"second").unwrap();
+    assert!(read.outcome().is_none() && store.unsynced(b"a").is_none(), "only the changed keys have to wait");
+    drop(held_up);
+    assert!(outcome_of(&first).is_err() && outcome_of(&second).is_err());
+    assert_eq!(read.outcome(), Some(Err(NotSynced)));
+    outcome_of(&submit(&store, one(&store), false)).unwrap();
+    assert!(store.all_unsynced().is_empty(), "a later fsync has saved both keys");
+}
+
+#[test]
+fn a_background_batch_needs_no_fsync() {
+    let (engine, store, _inline_committer) = running(Fsync::Always);
+    let _held_up = engine.syncing.lock();
+    let mut batch = Batch::background();
+    store.update(&mut batch, b"key", |_| ((), Some(KeyValue::copied("key", "1")))).unwrap();
+    assert!(store.unsynced(b"key").is_none());
+    assert!(!outcome_of(&submit(&store, batch, false)).unwrap().durable);
 }
 
 #[test]
@@ -194,6 +235,22 @@ fn a_barrier_on_the_inline_committer_thread_does_not_deadlock() {
         results.send(store.commit_barrier()).unwrap();
     });
     assert_eq!(receiver.recv_timeout(Duration::from_secs(5)), Ok(Ok(())));
+}
+
+#[test]
+fn a_wait_for_an_fsync_on_the_inline_committer_thread_does_not_deadlock() {
+    let (engine, store, runtime) = running(Fsync::Always);
+    let (store, held_up) = (Arc::new(store), engine.syncing.lock());
+    let first = written(&engine, &store, "first");
+    let (results, receiver) = std::sync::mpsc::channel();
+    runtime.spawn(async move {
+        results.send(None).unwrap();
+        results.send(Some(store.sync())).unwrap();
+    });
+    assert_eq!(receiver.recv(), Ok(None));
+    drop(held_up);
+    assert_eq!(receiver.recv_timeout(Duration::from_secs(5)), Ok(Some(Ok(()))));
+    outcome_of(&first).unwrap();
 }
 
 #[test]

@@ -264,6 +264,7 @@ impl Store {
             return Ok(false);
         }
         stored();
+        shared.mark_unsynced(&mut batch.parts, key);
         shared.pages.written.fetch_add(pages.len() as u64, Ordering::Relaxed);
         for page in pages {
             batch.parts.touch(page.bytes(), shared.pending_writes.put_behind(page));
@@ -324,6 +325,7 @@ impl Store {
         Written { block, note, removed, pages, first_page, root }: Written,
     ) {
         let shared = &*self.shared;
+        shared.mark_unsynced(&mut batch.parts, key);
         if !pages.is_empty() {
             shared.wait_for(batch, (0..first_page).rev().map(|number| open.pages.key(number)));
             shared.pages.written.fetch_add(pages.len() as u64, Ordering::Relaxed);
@@ -414,6 +416,7 @@ impl Store {
 
     fn replace_open(&self, batch: &mut Batch, changing: &KeyLock<'_>, open: Box<Open>, keyed: KeyValue) {
         let (shared, key) = (&*self.shared, keyed.shared_key());
+        shared.mark_unsynced(&mut batch.parts, &key);
         // Keys that cannot be listed stay on disk, but no record refers to them any more.
         let gone = open.keys(&key).or_else(|| shared.search_behind(&key).ok()).unwrap_or_default();
         self.leave_layout(batch, &key, (&open.layout, None), &gone);

@@ -149,6 +149,7 @@ impl Staging {
             store.put_meta(batch, Keyspace::Meta, name, value);
         }
         store.put_meta(batch, Keyspace::Meta, marker(key, self.name), None);
+        shared.mark_unsynced(&mut batch.parts, key);
         shared.indexes.changed(key, Some(built.layout.bytes));
         batch.parts.touch(root.bytes(), changing.put_with(root, gone));
         Ok(true)

@@ -3,7 +3,7 @@
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
@@ -21,7 +21,7 @@ use crate::storage::memory::MemoryEngine;
 use crate::storage::test_support::batch_with;
 
 /// Receives the outcome of a batch.
-type Awaited = Receiver<Result<Committed, StorageError>>;
+pub(in crate::storage) type Awaited = Receiver<Result<Committed, StorageError>>;
 
 /// A memory engine whose commits wait while the gate is shut, so that tests decide what falls into one group.
 #[derive(Default)]
@@ -38,6 +38,9 @@ pub(in crate::storage) struct GatedEngine {
     panics: AtomicBool,
     /// A test holds this lock to block fsyncs.
     pub(in crate::storage) syncing: Mutex<()>,
+    pub(in crate::storage) syncs_begun: AtomicUsize,
+    /// The number of the fsync that fails, counted from 1.
+    pub(in crate::storage) failing_sync: AtomicUsize,
     /// A test holds this lock to block `write_blobs_ahead`.
     preparing: Mutex<()>,
 }
@@ -84,7 +87,11 @@ impl Engine for GatedEngine {
     }
 
     fn sync(&self) -> Result<(), StorageError> {
+        let number = self.syncs_begun.fetch_add(1, Ordering::Relaxed) + 1;
         let _held_up = self.syncing.lock();
+        if number == self.failing_sync.load(Ordering::Relaxed) {
+            return Err(StorageError::write("injected failure"));
+        }
         self.memory.sync()
     }
 

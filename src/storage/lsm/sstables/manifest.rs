@@ -4,8 +4,8 @@
 //! tables. Its body, in the terms of [`codec`](crate::util::codec), is:
 //!
 //! ```text
-//! u8    format, 2; release 0.2 wrote 1
-//! list  (format 2) compression dictionaries, each a list of pieces: its symbols
+//! u8    format, 2
+//! list  compression dictionaries, each a list of pieces: its symbols
 //! u64   the id of the next table, or higher
 //! list  tables: id u64, checksum 2 × u64 (low half first), offset added to its sequence numbers u64
 //! list  partitions, in key order:
@@ -25,7 +25,7 @@ use crate::storage::data_dir::checksummed_file::{self, At, FileError};
 use crate::storage::error::OpenError;
 use crate::util::codec::{Damaged, Reader, put_bytes, put_count, put_u8, put_u64};
 
-const NAME: &str = "manifest";
+pub(in crate::storage) const MANIFEST: &str = "manifest";
 const FORMAT: u8 = 2;
 const TABLE_BYTES: usize = 32;
 const PARTITION_BYTES_MIN: usize = 8;
@@ -33,18 +33,18 @@ const RUN_BYTES_MIN: usize = 28;
 
 /// Whether `folder` holds a tree.
 pub(in crate::storage) fn has_manifest(folder: &Path) -> Result<bool, FileError> {
-    folder.join(NAME).try_exists().at(folder)
+    folder.join(MANIFEST).try_exists().at(folder)
 }
 
 /// Makes a version durable.
 pub(super) fn write(folder: &TableFolder, version: &Version) -> Result<(), FileError> {
-    checksummed_file::write(&folder.path, NAME, &encode(version, folder))
+    checksummed_file::write(&folder.path, MANIFEST, &encode(version, folder))
 }
 
 /// Reads the version that was written last and opens its tables; `None` if there is no manifest.
 pub(super) fn read(folder: &TableFolder) -> Result<Option<Version>, OpenError> {
-    let path = folder.path.join(NAME);
-    let bytes = match checksummed_file::read(&folder.path, NAME) {
+    let path = folder.path.join(MANIFEST);
+    let bytes = match checksummed_file::read(&folder.path, MANIFEST) {
         Ok(Some(bytes)) => bytes,
         Ok(None) => return Ok(None),
         Err(FileError::Damaged { .. }) => return Err(OpenError::corrupt(&path, "its checksum is wrong")),
@@ -53,12 +53,10 @@ pub(super) fn read(folder: &TableFolder) -> Result<Option<Version>, OpenError> {
     let malformed = |error: Damaged| OpenError::corrupt(&path, error);
     let mut reader = Reader::new(&bytes);
     let format = reader.u8().map_err(malformed)?;
-    if !(1..=FORMAT).contains(&format) {
+    if format != FORMAT {
         return Err(OpenError::NewerFormat { path: path.clone(), found: format.into() });
     }
-    if format > 1 {
-        folder.dictionaries.read(&mut reader).map_err(malformed)?;
-    }
+    folder.dictionaries.read(&mut reader).map_err(malformed)?;
     folder.continue_after(reader.u64().map_err(malformed)?);
     let mut tables = HashMap::new();
     for _ in 0..reader.count(TABLE_BYTES).map_err(malformed)? {

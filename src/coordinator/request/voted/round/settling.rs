@@ -155,7 +155,7 @@ impl Round {
             base: base.or(seen).unwrap_or_default(),
             mark,
             records: proposal.records.clone(),
-            sync: proposal.policy.dw > 1,
+            sync: proposal.policy.dw > 0,
         });
         Some(match proposal.cutoff_ms {
             Some(cutoff_ms) => Request::ReofferUntil(offer, cutoff_ms),
