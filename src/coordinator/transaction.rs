@@ -148,7 +148,7 @@ impl Transaction {
     }
 
     /// Sets the encoded replies that the origin of a forwarded transaction finds with its writes, and the keyspace hits
-    /// and misses. Release 0.7 ignores the latter.
+    /// and misses.
     pub fn record_replies(
         &mut self,
         replies: impl Iterator<Item = Bytes>,

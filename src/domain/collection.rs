@@ -87,7 +87,7 @@ pub enum Held {
     Collection(Collection),
 }
 
-/// The serialized form of [`Held`]. Deadlines have their own variant, so that release 0.3 can read all others.
+/// The serialized form of [`Held`]. Deadlines have their own variant, so the others do not pay for them.
 #[derive(Serialize, Deserialize)]
 enum SerializedHeld<S, C, D> {
     Nothing,

@@ -103,8 +103,8 @@ impl<V> Default for Object<V> {
 pub struct Sibling<V = Bytes> {
     /// The write that made the sibling.
     pub dot: Dot,
-    /// The node that created the dot. This is the actor's node, except for transactions, and for writes with an `ID` of
-    /// release 0.7.
+    /// The node that created the dot. This is the actor's node, except for transactions, and for writes whose `ID` is
+    /// [their actor](request_ids).
     pub writer: NodeTag,
     /// The written value, excluding later increments ([`counter`]), or `None` for a tombstone.
     pub value: Option<V>,

@@ -85,10 +85,9 @@ pub struct MemberList {
     pub splits: Vec<u64>,
     /// The configured quorum sizes of each database.
     pub quorums: [Quorums; DATABASES as usize],
-    /// Whether the ring is [spread evenly](Ring::evened_out) over the zones. Release 0.4 cannot compute such a ring, or
-    /// decode such a list.
+    /// Whether the ring is [spread evenly](Ring::evened_out) over the zones.
     pub is_even: bool,
-    /// The regions. Release 0.4 cannot decode a list that has any.
+    /// The regions.
     pub regions: Regions,
 }
 
@@ -106,7 +105,7 @@ pub struct Configuration {
     pub other: Option<MemberList>,
     /// The nodes that were declared dead or removed after leaving. They can never rejoin.
     pub removed: BTreeSet<NodeId>,
-    /// The most recent version that declared a node dead, or 0 if none did. Only release 0.4 uses it.
+    /// The most recent version that declared a node dead, or 0 if none did. Nothing reads it, but it is part of the digests.
     pub last_death: u64,
 }
 

@@ -203,7 +203,7 @@ pub fn conclude(target: Option<&Fate>, others: &[Option<&Fate>]) -> Fate {
         Fate::Ran(_) => 3,
     };
     let fates = || others.iter().flatten().copied();
-    // A target of release 0.6 forgets its vote when it abandons a draft, so one acceptance is no longer a majority.
+    // A target that knows nothing may have abandoned its draft, so one acceptance does not prove a majority.
     if target == Some(&Fate::Unknown) && fates().filter(|fate| matches!(fate, Fate::Ran(_))).count() == 1 {
         return if fates().any(|fate| *fate == Fate::Pending) { Fate::Pending } else { Fate::Unknown };
     }

@@ -463,7 +463,7 @@ pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configurat
         RingRequest::Regions { regions, .. } => {
             let before = configuration.ring.with(desired_state, &configuration.removed, None);
             for (index, quorums) in (0..).zip(before.quorums) {
-                // Release 0.5 stored no kind, so its regional databases are known only by their quorums.
+                // A regional database without a stored kind is known only by its quorums.
                 if before.regions.0.len() > 1 && quorums == Quorums::two_in_each(&before.regions) {
                     desired_state.quorums(index, Quorums::two_in_each(&regions));
                 }

@@ -1,7 +1,7 @@
 //! Records which nodes an operator has forgotten with `FORCE`, so that they never return by themselves.
 //!
 //! Such a node may hold the only copy of some writes, or even belong to a majority that is still serving. Each has a shared
-//! register, which is saved before the removal is requested. Release 0.6 keeps these registers, but ignores them.
+//! register, which is saved before the removal is requested.
 
 use super::registers::SharedRegisters;
 use super::ring_request::RingRequest;

@@ -1,6 +1,6 @@
 //! Lets a service manager choose the data directory without overriding `dir` in the configuration file.
 //!
-//! Up to release 0.5, the systemd unit did override it. A file may therefore name a directory that the node has never
+//! An old systemd unit did override it. A file may therefore name a directory that the node has never
 //! used, and starting there would abandon its data.
 
 use crate::config::load::Loaded;

@@ -6,7 +6,7 @@
 //! exactly the records that survive a crash.
 //!
 //! # Layout
-//! A commit carries its notes as the value of [`JOURNAL_KEY`], which release 0.6 stores and never reads. A note is its
+//! A commit carries its notes as the value of [`JOURNAL_KEY`]. A note is its
 //! number (u64), the length of its body (u16) and the body. An empty body stands for notes that a failed commit has lost.
 
 use super::engine::{DerivedRequest, Keyspace, Write};

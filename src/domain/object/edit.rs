@@ -73,7 +73,7 @@ pub enum NotEdited {
     SiblingsFull(u32),
 }
 
-/// The details of [settling](Object::settle_member) a member. Release 0.7 knows only the default.
+/// The details of [settling](Object::settle_member) a member.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Settlement {
     /// What happens to the member.

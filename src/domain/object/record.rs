@@ -25,7 +25,7 @@ use bytes::Bytes;
 
 const WHOLE: u8 = 1;
 const HEAD: u8 = 2;
-/// Only a small collection has this version, which release 0.7 cannot read.
+/// Only a small collection has this version.
 const SUMMED: u8 = 5;
 /// The first byte of a [root record](super::indexed::root).
 pub(super) const ROOT: u8 = 4;

@@ -9,7 +9,7 @@
 //! | an ID | [`REQUESTS`] and 32 bits of a hash of the write's actor | a hash of the key and the ID | that of the write |
 //! | a cutoff | the same | 0 | the IDs of that actor are archived up to here |
 //! | a removal | [`REQUESTS`] and 32 bits of a hash of a dot | [`REMOVED`] | that of the dot, whose sibling every merge drops |
-//! | an ID of release 0.7 | a hash of the key and the ID | the same as in the first row | that of the write, whose actor this is |
+//! | an ID in an old record | a hash of the key and the ID | the same as in the first row | that of the write, whose actor this is |
 //!
 //! # Contract
 //! - A cutoff is written only after the archive has acknowledged the IDs. A copy that has an actor's entry has also seen
@@ -49,7 +49,7 @@ const REMOVED: Hlc = Hlc(2);
 /// actor of that write, so its client may get an ordinary entry for it.
 pub const SOLE_WRITE: Actor = Actor { node: REQUESTS, actor_epoch: Hlc(4) };
 
-/// The hash of a key and an ID, which is the same on every node. Release 0.7 writes under it.
+/// The hash of a key and an ID, which is the same on every node. Old records have writes under it.
 pub fn request_actor(key: &StorageKey, id: &[u8]) -> Actor {
     let mut hash = Xxh3::new();
     hash.update(&(id.len() as u64).to_le_bytes());
@@ -153,7 +153,7 @@ impl Archiving {
 }
 
 impl<V: Value> Object<V> {
-    /// The part of the context that a reader gets, which has no request IDs. Those of release 0.7 are actors, so they
+    /// The part of the context that a reader gets, which has no request IDs. Those in old records are actors, so they
     /// stay while they have a sibling.
     pub fn client_context(&self) -> Context {
         // A node's epoch is never later than its writes. A hash nearly always is, and the few others do no harm.

@@ -16,7 +16,7 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Sum {
     Integer(i64),
-    /// A sum that includes a float increment. Release 0.5 cannot decode it.
+    /// A sum that includes a float increment.
     Decimal(Decimal),
 }
 

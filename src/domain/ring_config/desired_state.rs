@@ -92,7 +92,7 @@ impl DesiredState {
         }
     }
 
-    /// Whether regions were ever requested. Release 0.4 cannot decode the state from then on.
+    /// Whether regions were ever requested. The state has the long layout from then on.
     pub fn has_named_regions(&self) -> bool {
         self.regions.generation > 0
     }

@@ -1,11 +1,11 @@
 //! The encodings of a [`MemberList`] and a [`DesiredState`].
 //!
-//! Without regions or an even ring, both are encoded as in release 0.4, so the digests that it computes stay the same.
-//! Otherwise a marker that release 0.4 never writes announces the additional fields. For a list, it is an empty sequence
+//! Without regions or an even ring, both have a short layout. It must not change, because nodes compare digests of it.
+//! Otherwise a marker that the short layout never has announces the additional fields. For a list, it is an empty sequence
 //! of positions, and for a desired state an impossible number of splits. This relies on postcard, which does not store
 //! the length of a tuple.
 //!
-//! The kind of a database takes the two highest bits of its N, so [`Quorums`] without one are encoded as in release 0.5.
+//! The kind of a database takes the two highest bits of its N, so [`Quorums`] without one take no extra byte.
 //! Likewise, [`Quorums::shares_first_homes`] takes the highest bit of R, and [`Quorums::leases_reads`] that of W.
 
 use super::desired_state::{DesiredState, RequestedChange};

@@ -4,7 +4,7 @@
 //! - The kinds `local` and `regional` are stored in [`Quorums::kind`], and each member list derives their N from its
 //!   own nodes. While only one region has nodes, N is 3, so the quorums are ordinary majorities.
 //! - Any other database has the kind whose promises its policy keeps, if there is one. That covers exact databases, and
-//!   regional ones whose N was set by an operator or by release 0.5.
+//!   regional ones whose N was set explicitly.
 
 use super::regions::{DatabaseKind, LOCAL_QUORUM, Regions};
 use super::{MemberList, Quorums};
@@ -50,7 +50,7 @@ impl DatabaseKind {
 }
 
 impl Quorums {
-    /// The quorums that release 0.5 gives a regional database.
+    /// The quorums of a regional database that has no stored kind.
     pub fn two_in_each(regions: &Regions) -> Quorums {
         Quorums::new(LOCAL_QUORUM * regions.0.len() as u8, LOCAL_QUORUM, LOCAL_QUORUM)
     }

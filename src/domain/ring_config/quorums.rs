@@ -12,12 +12,11 @@ pub struct Quorums {
     pub n: u8,
     pub r: u8,
     pub w: u8,
-    /// The [kind](super::kinds) from which the sizes are derived. Release 0.5 refuses a list that has one.
+    /// The [kind](super::kinds) from which the sizes are derived.
     pub kind: Option<DatabaseKind>,
     /// Whether keys with the same home nodes have them in [the same order](crate::domain::ring::Ring::shared_homes).
-    /// Release 0.7 refuses a list in which it is set.
     pub shares_first_homes: bool,
-    /// Whether home nodes read alone, under [leases](crate::dynamo::read_lease). Release 0.7 refuses that too.
+    /// Whether home nodes read alone, under [leases](crate::dynamo::read_lease).
     pub leases_reads: bool,
 }
 

@@ -63,7 +63,7 @@ impl Lineage {
         self.0.drain(..self.0.len().saturating_sub(LINEAGE_MAX));
     }
 
-    /// The running incarnation. A node of release 0.5 has an empty lineage.
+    /// The running incarnation. An old saved entry has an empty lineage.
     pub fn current(&self) -> Option<Incarnation> {
         self.0.last().map(|last| last.incarnation)
     }

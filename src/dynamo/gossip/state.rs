@@ -76,7 +76,7 @@ const SWAPPED_FORMAT: u8 = 4;
 /// Adds the ring configuration and the desired state.
 const CONFIGURED_FORMAT: u8 = 5;
 
-/// Adds even rings, pruned entries and regions. Release 0.4 cannot read it.
+/// Adds even rings, pruned entries and regions.
 const EVEN_FORMAT: u8 = 6;
 
 /// Everything all members of a cluster agree on.

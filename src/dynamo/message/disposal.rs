@@ -8,7 +8,7 @@ use crate::domain::object::disposal::DisposalBounds;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A request. Nodes of release 0.5 do not know it.
+/// A request.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Asks for the timestamp of the receiver's last contact with any of these nodes.

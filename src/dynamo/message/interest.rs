@@ -1,5 +1,4 @@
-//! The messages with which nodes [report changes](crate::dynamo::interest) to each other, encoded with postcard. Release
-//! 0.2 does not know them.
+//! The messages with which nodes [report changes](crate::dynamo::interest) to each other, encoded with postcard.
 
 use super::data_plane::{DATA, RequestKind};
 use crate::domain::causality::NodeTag;

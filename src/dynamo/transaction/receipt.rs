@@ -28,7 +28,7 @@ pub struct Receipt {
     copies: Copies,
 }
 
-/// How many home nodes a key has, and how many of them vote. Release 0.5 has no learners, and sends only the first number.
+/// How many home nodes a key has, and how many of them vote. Without learners, only the first number is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u16", into = "u16")]
 struct Copies {

@@ -1,4 +1,4 @@
-//! The [derived data](crate::storage::derived) on disk: a second tree of SSTables, in a directory that release 0.6 ignores.
+//! The [derived data](crate::storage::derived) on disk: a second tree of SSTables, in a directory of its own.
 //!
 //! The newest notes are in the log and in memory. Before a flush deletes a part of the log, the notes that have not been
 //! released are *spilled* into the tree, under a zero byte, their highest number and their checksum.

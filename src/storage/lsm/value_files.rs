@@ -1,6 +1,5 @@
-//! Value files: each holds one large value, written before the write-ahead log refers to it. Release 0.1 used them
-//! instead of [`blobs`](super::blobs). They are still written for a large record that has no value to move to a blob
-//! file.
+//! Value files: each holds one large value, written before the write-ahead log refers to it. They are written for a
+//! large record that has no value to move to a [blob file](super::blobs).
 //!
 //! # On disk
 //! The files are named `<number, 20 digits>.value`, are stored next to the log segments, and contain only the value.

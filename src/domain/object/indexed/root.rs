@@ -227,7 +227,7 @@ impl Indexed {
         let Object { context, siblings, lifetime } = written;
         self.actor_epoch = (actor_epoch != Hlc::default()).then_some(actor_epoch);
         self.lifetime = lifetime;
-        // Release 0.3 logs the members that get a new register before the delta that sets it on the key.
+        // An old log can have the members that get a new register before the delta that sets it on the key.
         let registers = siblings.iter().filter(|sibling| sibling.name.is_some()).map(|member| member.expiry);
         self.newest = registers.fold(self.newest.max(lifetime), Ord::max);
         // A written sibling replaces any existing sibling with the same dot.

@@ -116,7 +116,7 @@ impl Salvage<'_> {
         Ok(())
     }
 
-    /// Writes an entry unless its key was already written. Tables of release 0.1 can hold several versions of a
+    /// Writes an entry unless its key was already written. Tables that were adopted from fjall can hold several versions of a
     /// key.
     fn add(&mut self, key: UserKey, value: Option<Stored>) -> Result<(), lsm_tree::Error> {
         if self.last.as_ref().is_some_and(|last| *last >= key) {
