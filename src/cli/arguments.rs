@@ -9,10 +9,12 @@ use crate::config::modules::BLOOM_SETTINGS;
 use crate::config::value::memory;
 use crate::runtime::tls::{self, client::Verified};
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
+use percent_encoding::percent_decode_str;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use url::Url;
 
 /// The values of `--skip`.
 pub const KINDS: [&str; 7] = ["streams", "functions", "modules", "arrays", "oversized", "field-expiry", "siblings"];
@@ -246,31 +248,77 @@ fn password(file: Option<&str>, variables: &[&str]) -> Result<Option<String>, St
 }
 
 /// Parses a server URL. Errors never quote it, because it may contain a password.
-fn endpoint(options: &ArgMatches, side: &str, url: &str, password: Option<String>) -> Result<Endpoint, String> {
-    let Some((scheme @ ("redis" | "rediss"), rest)) = url.split_once("://") else {
-        return Err("a URL must start with redis:// or rediss://".to_owned());
-    };
-    let (user, place) = rest.rsplit_once('@').map_or((None, rest), |(user, place)| (Some(user), place));
-    if user.is_some_and(|user| user.contains(':')) {
+fn parse_url(text: &str) -> Result<Url, String> {
+    let url = Url::parse(text).ok().filter(|url| matches!(url.scheme(), "redis" | "rediss") && url.has_host());
+    let url = url.ok_or("a URL must have the form redis://[user@]host[:port], or the same with rediss://")?;
+    if url.password().is_some() {
         return Err(
             "a URL must not contain a password, because the process list shows it; use a password file".to_owned()
         );
     }
-    let place = place.trim_end_matches('/');
-    if place.is_empty() || place.contains(['/', '?']) {
+    if !matches!(url.path(), "" | "/") || url.query().is_some() || url.fragment().is_some() {
         return Err("a URL must end with its host and port; select databases with --db".to_owned());
     }
-    let (host, port) = place.rsplit_once(':').filter(|(_, port)| !port.ends_with(']')).unwrap_or((place, "6379"));
+    Ok(url)
+}
+
+/// The user that a URL names.
+fn user_of(url: &Url) -> Option<String> {
+    Some(percent_decode_str(url.username()).decode_utf8_lossy().into_owned()).filter(|user| !user.is_empty())
+}
+
+fn endpoint(options: &ArgMatches, side: &str, url: &str, password: Option<String>) -> Result<Endpoint, String> {
+    let url = parse_url(url)?;
+    let (host, port) = (url.host_str().unwrap_or_default(), url.port().unwrap_or(6379));
     let setting = |name: &str| {
         let own = options.try_get_one::<String>(&format!("source-{name}")).ok().flatten().filter(|_| side == "from");
         own.map(String::as_str).or_else(|| text(options, name))
     };
-    let tls = (scheme == "rediss").then(|| {
+    let tls = (url.scheme() == "rediss").then(|| {
         let verified = if options.get_flag("insecure") { Verified::Nothing } else { Verified::Name };
         let config = tls::client::config(setting("cacert"), setting("cert").zip(setting("key")), verified);
         let name = setting("sni").unwrap_or(host.trim_matches(['[', ']']));
         config.map(|config| (config, name.to_owned())).map_err(|error| error.to_string())
     });
-    let (address, user, tls) = (format!("{host}:{port}"), user.map(str::to_owned), tls.transpose()?);
+    let (address, user, tls) = (format!("{host}:{port}"), user_of(&url), tls.transpose()?);
     Ok(Endpoint { address, user, password, tls, accepts_own_name: setting("sni").is_none() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(url: &str) -> Result<Endpoint, String> {
+        endpoint(&watch().get_matches_from(["dynamis-server", "--watch", url]), "watch", url, None)
+    }
+
+    #[test]
+    fn a_url_names_an_address_and_a_user() {
+        for (url, address, user) in [
+            ("redis://host", "host:6379", None),
+            ("redis://app@10.0.0.1:7001/", "10.0.0.1:7001", Some("app")),
+            ("redis://ann@example.com@[::1]", "[::1]:6379", Some("ann@example.com")),
+            ("redis://a%2Fb+c@[::1]:7001", "[::1]:7001", Some("a/b+c")),
+        ] {
+            let endpoint = parsed(url).unwrap();
+            assert_eq!((&*endpoint.address, endpoint.user.as_deref()), (address, user));
+        }
+    }
+
+    #[test]
+    fn an_invalid_url_is_refused_without_being_quoted() {
+        for url in [
+            "sesame:6379",
+            "http://sesame",
+            "redis://",
+            "redis://host:sesame",
+            "redis://:sesame@host",
+            "redis://app:sesame/@host",
+            "redis://sesame/1",
+            "redis://host?password=sesame",
+            "redis://app:1#sesame@host",
+        ] {
+            assert!(parsed(url).is_err_and(|error| !error.contains("sesame")), "{url}");
+        }
+    }
 }
