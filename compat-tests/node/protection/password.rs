@@ -155,7 +155,11 @@ fn try_every_port(way: Way) {
     cluster.nodes[1].start();
     wait_for_pair(&cluster, |node| _ = refusals(node));
     wait::until("the running nodes refuse", VIEW_SECONDS, || cluster.nodes.iter().all(|node| refusals(node) == 6));
-    assert!(early.run("GET card").error().starts_with("NOAUTH"));
+    match early.try_ask(&["GET", "card"]) {
+        Ok(reply) => assert!(reply.error().starts_with("NOAUTH")),
+        // A restarted node with a Sentinel port closes its connections when it finds that it has no quorum.
+        Err(error) => assert!(matches!(way, Way::Commands(_)), "{error}"),
+    }
     assert_not_admitted(&mut cluster, &[SECRET], NO_PASSWORD);
 
     for node in &mut cluster.nodes[..2] {
