@@ -30,11 +30,10 @@ SAMPLES, OUTAGE_S = 6000, 1.5
 QUICK_SAMPLES, QUICK_OUTAGE_S = 450, 0.4
 CARTS = 1000
 HEADER = "| Measurement | Dynamis | Requests | Dynamo paper |\n|---|---|--:|---|"
-# The value of appendfsync, DW, and the paper's result.
+# The value of appendfsync, and the paper's result.
 DURABILITY = {
-    "buffered (default)": ("everysec", 0, "p99.9 at peak 5 times lower than unbuffered"),
-    "`DW 1`": ("everysec", 1, ""),
-    "`appendfsync always`": ("always", 0, ""),
+    "buffered (`everysec`)": ("everysec", "p99.9 at peak 5 times lower than unbuffered"),
+    "`appendfsync always`": ("always", ""),
 }
 # The paper's table 2: the mean and the p99.9 in milliseconds.
 ROUTING = {
@@ -60,14 +59,12 @@ def settle(cluster: Cluster) -> None:
     cluster.wait_until(lambda: all(wanted.items() <= Connection(port).info().items() for port in cluster.ports), "a stable ring")
 
 
-def prepare(cluster: Cluster, dw: int = 0) -> Routes:
+def prepare(cluster: Cluster) -> Routes:
     """Stores the keys, and returns routes that send each key to any node."""
     settle(cluster)
     connection = Connection(cluster.ports[0])
     routes = {f"string:{key:012}": cluster.ports for key in range(pipelined_races.KEYS)}
     connection.pipeline(("SET", key, kill_races.VALUE) for key in routes)
-    if dw:
-        connection("DYN.DATABASE", 0, "DW", dw)
     return routes
 
 
@@ -117,9 +114,9 @@ def latency_row(name: str, values: Sequence[float], paper: str) -> str:
 
 
 def durability_rows(pool: Pool, clusters: dict[str, Cluster], rounds: int, samples: int) -> Iterator[str]:
-    entrants = {name: prepare(clusters[name], dw) for name, (_, dw, _) in DURABILITY.items()}
+    entrants = {name: prepare(clusters[name]) for name in DURABILITY}
     for (command, name), values in race(pool, entrants, ["SET"], rounds, samples).items():
-        yield latency_row(f"§6.1 {command}, {name}", values, DURABILITY[name][2])
+        yield latency_row(f"§6.1 {command}, {name}", values, DURABILITY[name][1])
 
 
 def routing_rows(pool: Pool, cluster: Cluster, rounds: int, samples: int) -> Iterator[str]:

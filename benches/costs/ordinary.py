@@ -27,6 +27,7 @@ from operations.nodes import seed_list
 from operations.stage import Stage
 
 KEYS, CONNECTIONS, PIPELINE, ROUNDS = 1024, 8, 16, 5
+FSYNC = ["--appendfsync", "everysec"]
 RESTRICTED = ["ACL", "SETUSER", "app", "on", ">secret", "~app:*", "+@all", "-@dangerous"]
 
 # Each load turns a key's prefix into commands that leave the key as large as it was.
@@ -124,12 +125,12 @@ def start(stage: Stage, nodes: int) -> list[System]:
     # Debian's redis-tools ships the server under this name. It acts as a server once it is called redis-server.
     program = shutil.which("redis-check-rdb") or sys.exit("benches/run ordinary needs the package redis-tools")
     (stage.folder / "redis-server").symlink_to(program)
-    redis = ["./redis-server", "--save", "", "--appendonly", "yes", "--repl-diskless-sync", "no"]
+    redis = ["./redis-server", "--save", "", "--appendonly", "yes", "--repl-diskless-sync", "no", *FSYNC]
     primary, ports = stage.port(), [stage.port() for _ in range(nodes)]
     replicas = {stage.port(): [*redis, "--replicaof", "127.0.0.1", str(primary)] for _ in range(min(nodes, 3) - 1)}
     return [
         System(stage, {primary: redis, **replicas}, [primary]),
-        System(stage, {port: [stage.binary, "--seeds", seed_list(ports)] for port in ports}, ports),
+        System(stage, {port: [stage.binary, "--seeds", seed_list(ports), *FSYNC] for port in ports}, ports),
     ]
 
 

@@ -5,8 +5,9 @@ The servers run under Callgrind, on a virtual clock and one at a time. Batches t
 run, and no timer fires because the machine is slow. A single client visits the nodes in turn and lets them go idle
 after each pipeline. Several clients form a closed loop. In the "busy" loads, all of them use one key.
 
-The counts leave out memtable flushes, compaction and the kernel's instructions. An fsync takes no virtual time, and
-the number of fsyncs depends on how the threads are scheduled, so the system calls vary more with `--dw 1`.
+The counts leave out memtable flushes, compaction and the kernel's instructions. Both systems use `appendfsync everysec`.
+An fsync takes no virtual time, and the number of fsyncs depends on how the threads are scheduled, so the system calls
+vary more with `--dw 1`.
 "Wakes" and "sleeps" are handovers between threads, and "copied" is the number of bytes that memcpy moves.
 It needs Linux on x86-64, a C compiler and Valgrind.
 
@@ -60,7 +61,7 @@ class Benchmark:
             if port != self.ports[0]:
                 command += ["--replicaof", "127.0.0.1", str(self.ports[0])]
         else:
-            command = ["./dynamis-server", "--seeds", seed_list(self.ports), "--io-threads", "1"]
+            command = ["./dynamis-server", "--seeds", seed_list(self.ports), "--io-threads", "1", "--appendfsync", "everysec"]
         return [*command, "--port", str(port), "--bind", "127.0.0.1", "--dir", str(folder), *self.options.flags]
 
     def is_ready(self, port: int) -> bool:

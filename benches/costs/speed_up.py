@@ -43,7 +43,7 @@ LOADS: dict[str, Callable[[], list[Command]]] = {
 
 
 def form(stage: Stage, ports: list[int]) -> Lockstep:
-    flags = ["--seeds", seed_list(ports[:3]), "--maxmemory", "256mb", "--io-threads", "1"]
+    flags = ["--seeds", seed_list(ports[:3]), "--maxmemory", "256mb", "--io-threads", "1", "--appendfsync", "everysec"]
     servers = Lockstep(stage, [[stage.binary, "--port", str(port), "--dir", str(stage.path("data")), *flags] for port in ports], None)
     signs = (f"members_up:{len(ports)}\r", "ring_phase:stable", "stability_round:0")
     for _ in range(100):

@@ -43,7 +43,7 @@ use batch::Task;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use harness::cluster::Cluster;
 use harness::still_disk::StillDisk;
-use stage::{CACHE_BYTES, NODES, ROUND_TRIP_MS, Run as Played, SCENARIOS, VICTIM};
+use stage::{CACHE_BYTES, NODES, ROUND_TRIP_MS, Run as Played, SCENARIOS, SETTINGS, VICTIM};
 use statistics::phase::{Figures, Phase};
 use statistics::{plot, table};
 use std::net::SocketAddr;
@@ -146,7 +146,7 @@ fn measure(matches: &ArgMatches) -> Result<Vec<String>, String> {
 
 /// Fills the nodes, finds the maximum rate, and runs the phases at a third of it. Returns both rates and the results.
 fn load(extent: &Extent) -> Result<(Option<u64>, u64, Played), String> {
-    let mut cluster = Cluster::prepared_linked(NODES, &[("cache-bytes", CACHE_BYTES)]);
+    let mut cluster = Cluster::prepared_linked(NODES, &SETTINGS);
     let disk = StillDisk::mount(&cluster.nodes[VICTIM].dir, DISK_MEBIBYTES);
     cluster.start_and_settle();
     let addresses: Vec<SocketAddr> = cluster.nodes.iter().map(|node| node.address).collect();

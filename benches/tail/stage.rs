@@ -21,6 +21,7 @@ use std::time::Duration;
 pub const NODES: usize = 5;
 /// The smallest default cache size. It keeps memtables small enough to fill during a phase.
 pub const CACHE_BYTES: &str = "64mb";
+pub const SETTINGS: [(&str, &str); 2] = [("cache-bytes", CACHE_BYTES), ("appendfsync", "everysec")];
 /// The round-trip time between two nodes.
 pub const ROUND_TRIP_MS: u64 = 2;
 const DISTANT_ROUND_TRIP_MS: u64 = 80;
@@ -234,7 +235,7 @@ impl Stage {
     fn join(&mut self) -> Result<(), String> {
         let begun = self.begin("a sixth node joins");
         let seed = self.cluster.nodes[0].bus.to_string();
-        self.cluster.add(&seed, &[("cache-bytes", CACHE_BYTES)]);
+        self.cluster.add(&seed, &SETTINGS);
         self.cluster.links().set_round_trip(&[NODES], &Vec::from_iter(0..NODES), ROUND_TRIP_MS);
         self.cluster.nodes[NODES].start();
         let (mut has_begun, mut has_ended) = (false, false);

@@ -170,7 +170,7 @@ pub fn measure(runs: u64, extent: &Extent) -> Result<Vec<String>, String> {
     let mut results = [Vec::new(), Vec::new()];
     for _ in 0..runs {
         results[0].push(run(&mut Redis::start()?, extent)?);
-        results[1].push(run(&mut Cluster::start(3, &[]), extent)?);
+        results[1].push(run(&mut Cluster::start(3, &[("appendfsync", "everysec")]), extent)?);
         eprintln!("p99.9 and seconds of Redis and Dynamis: {:.1?}", results.each_ref().map(|all| all.last()));
     }
     let mut lines = vec![
