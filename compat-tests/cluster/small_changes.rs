@@ -1,11 +1,10 @@
 //! A small change to a large value sends and logs few bytes, and survives a crash.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::disk::written_bytes;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
 use crate::harness::wait::until;
-use std::os::unix::fs::FileExt;
-use std::path::Path;
 
 /// A command that builds a value, how often it runs, a small change, and a command that reads the value. `$N` stands for
 /// N random characters, and `#` for the number of the repetition.
@@ -58,18 +57,6 @@ fn check_costs(cluster: &Cluster, bytes_max: u64, counter: impl Fn() -> u64) {
 fn values(cluster: &Cluster) -> Vec<Value> {
     let mut connection = cluster.connect(0);
     CASES.iter().map(|(.., read)| connection.done(read)).collect()
-}
-
-/// The length of a file without the zeros that a log keeps ahead of its end.
-fn written_bytes(path: &Path) -> std::io::Result<u64> {
-    let file = std::fs::File::open(path)?;
-    let length = file.metadata()?.len();
-    let start = length.saturating_sub(1 << 20);
-    let mut tail = vec![0; (length - start) as usize];
-    file.read_exact_at(&mut tail, start)?;
-    let blank = tail.rchunks(512).take_while(|chunk| **chunk == [0; 512]).count() * 512;
-    let last = tail[..tail.len() - blank].iter().rposition(|byte| *byte != 0);
-    Ok(start + last.map_or(0, |at| at as u64 + 1))
 }
 
 /// The length of all nodes' logs and blob files.

@@ -11,6 +11,7 @@ mod memory;
 pub use memory::Gone;
 
 use std::io::Write;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use tempfile::TempDir;
@@ -155,4 +156,16 @@ fn compile(source: &str) -> Option<(TempDir, PathBuf)> {
         Ok(output) => super::skipped("a small or faulty disk", String::from_utf8_lossy(&output.stderr).trim()),
         Err(error) => super::skipped("a small or faulty disk", &error.to_string()),
     }
+}
+
+/// The length of a file without the zeros that a log keeps ahead of its end.
+pub fn written_bytes(path: &Path) -> std::io::Result<u64> {
+    let file = std::fs::File::open(path)?;
+    let length = file.metadata()?.len();
+    let start = length.saturating_sub(1 << 20);
+    let mut tail = vec![0; (length - start) as usize];
+    file.read_exact_at(&mut tail, start)?;
+    let blank = tail.rchunks(512).take_while(|chunk| **chunk == [0; 512]).count() * 512;
+    let last = tail[..tail.len() - blank].iter().rposition(|byte| *byte != 0);
+    Ok(start + last.map_or(0, |at| at as u64 + 1))
 }

@@ -1,6 +1,7 @@
 //! Flipped bytes in a node's files are counted and repaired, whether a client, a start or the scrub finds them.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::disk::written_bytes;
 use crate::harness::node::Node;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
@@ -126,7 +127,7 @@ fn files(folder: &Path) -> Vec<PathBuf> {
 }
 
 fn size(path: &Path) -> usize {
-    path.metadata().map_or(0, |metadata| metadata.len() as usize)
+    written_bytes(path).unwrap_or(0) as usize
 }
 
 fn largest(dir: &Path, folder: &str) -> PathBuf {

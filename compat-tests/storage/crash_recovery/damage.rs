@@ -2,6 +2,7 @@
 //! from the other nodes.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::disk::written_bytes;
 use crate::harness::info;
 use crate::harness::resp::Value;
 use crate::harness::wait;
@@ -28,17 +29,15 @@ fn journal(dir: &Path) -> PathBuf {
             if path.is_dir() {
                 folders.push(path);
             } else if path.extension().is_some_and(|extension| extension == "log") {
-                found.push((path.metadata().expect("its length").len(), path));
+                found.push((written(&path), path));
             }
         }
     }
     found.into_iter().max().expect("the engine has a log").1
 }
 
-/// Returns the length of the log without any trailing zeros.
 fn written(journal: &Path) -> u64 {
-    let bytes = std::fs::read(journal).expect("the log can be read");
-    bytes.iter().rposition(|byte| *byte != 0).map_or(0, |at| at as u64 + 1)
+    written_bytes(journal).expect("the log can be read")
 }
 
 /// Starts three nodes and writes all keys durably to each. Then kills the third during transactions, damages its files
