@@ -43,7 +43,6 @@ pub mod backup;
 pub mod watch;
 
 pub use import::aof;
-pub use local_node::random_secret;
 
 use clap::{ArgMatches, Command};
 use progress::Summary;

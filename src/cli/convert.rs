@@ -16,9 +16,6 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         _ => return Err(format!("{} is not in the syntax of a redis.conf, so it needs no conversion", path.display())),
     };
     let mut text = rewritten("", &loaded.config).map_err(|error| error.to_string())?;
-    if loaded.has_open_bus() {
-        text += "\n# Set cluster-secret. Without it, protected-mode no lets any machine join the cluster and read its data.";
-    }
     if let Some(notice) = loaded.redis.notice() {
         text += &format!("\n# In the original, {notice}.");
     }

@@ -42,15 +42,6 @@ pub struct Loaded {
     pub redis: FromRedis,
 }
 
-impl Loaded {
-    /// Whether a `redis.conf` leaves the cluster bus open. Remote hosts could then bypass the password, which the
-    /// file's author would not expect.
-    pub fn has_open_bus(&self) -> bool {
-        let Config { protected_mode, seeds, cluster_secret, .. } = &self.config;
-        self.redis.is_file && !protected_mode && seeds.is_empty() && cluster_secret.is_empty()
-    }
-}
-
 impl std::fmt::Debug for Loaded {
     /// Prints only the names of the flags: a value may be a secret.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {

@@ -219,9 +219,9 @@ impl Manifest {
     }
 
     /// Whether one of the databases had this generation when it was read.
-    pub fn has_generation(&self, generation: &String) -> bool {
+    pub fn has_generation(&self, generation: &str) -> bool {
         self.generations.contains(generation)
-            || self.parts.iter().any(|part| part.generation.as_ref() == Some(generation))
+            || self.parts.iter().any(|part| part.generation.as_deref() == Some(generation))
     }
 
     pub fn kind(&self) -> &'static str {
