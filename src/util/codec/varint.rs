@@ -51,9 +51,9 @@ mod tests {
     #[test]
     fn numbers_are_in_leb128() {
         let largest = [&[0xff; 9][..], &[1]].concat();
-        for (number, encoded) in
-            [(0, &[0][..]), (127, &[127]), (128, &[0x80, 1]), (300, &[0xac, 2]), (u64::MAX, &largest)]
-        {
+        let cases: [(u64, &[u8]); 5] =
+            [(0, &[0]), (127, &[127]), (128, &[0x80, 1]), (300, &[0xac, 2]), (u64::MAX, &largest[..])];
+        for (number, encoded) in cases {
             let mut out = Vec::new();
             put(&mut out, number);
             assert_eq!(out, encoded);
