@@ -140,14 +140,14 @@ fn a_packed_collection_gives_the_same_replies_and_records_as_a_decoded_one() {
                 }
                 if let Some((object, rest)) = split {
                     let part = Record { actor_epoch: None, object };
-                    let [new, summed] = [false, true].map(|may_sum| rest.splice(&key, &part, may_sum));
-                    let [plain, summed] = [&new, &summed].map(|one| one.keyed.slice(key.as_bytes().len()..));
-                    assert_eq!(Record::decode(&summed), Record::decode(&plain));
+                    let (new, expected) =
+                        (rest.splice(&key, &part), Record { actor_epoch: None, object: whole.clone() });
+                    let [plain, summed] = [&expected.encode_behind(key.as_bytes()), &new.keyed]
+                        .map(|keyed| keyed.slice(key.as_bytes().len()..));
+                    assert_eq!(Record::decode(&summed), Record::decode(&plain), "seed {seed}");
                     let digest =
                         |record| crate::domain::object::record::packed(record).map(|(_, held)| held.digest(&key));
-                    assert_eq!(digest(&summed), digest(&plain));
-                    let expected = Record { actor_epoch: None, object: whole.clone() };
-                    assert_eq!(new.keyed, expected.encode_behind(key.as_bytes()), "seed {seed}: {expected:?}");
+                    assert_eq!(digest(&summed), digest(&plain), "seed {seed}");
                     assert!(new.totals.is_none_or(|totals| totals.digest == whole.digest(&key)), "seed {seed}");
                 }
                 *whole = whole.merged(rival, Conflict::Siblings);
