@@ -179,17 +179,17 @@ fn actors_are_invalidated_before_any_write_can_follow_a_failed_commit() {
 #[test]
 fn forged_contexts_cannot_grow_a_key_without_limit() {
     let replica = replica();
-    let made_up = |from: u64| -> Context { (from..from + 4_000).map(|node| (actor(node), Hlc(1))).collect() };
+    let made_up = |from: u64| -> Context { (from..from + 8_096).map(|node| (actor(node), Hlc(1))).collect() };
     put(&replica, &value("a", Basis::given(made_up(0)))).unwrap();
     let refused = put(&replica, &value("b", Basis::given(made_up(10_000))));
-    assert_eq!(refused, Err(NotStored::Failed(Failure::ContextFull { limit: 4096 })));
+    assert_eq!(refused, Err(NotStored::Failed(Failure::ContextFull { limit: 8192 })));
     assert_eq!(values(&replica.read(&key()).unwrap()), ["a"], "nothing was changed");
     for n in 0..95 {
         put(&replica, &Put { id: Some(Box::new(Bytes::from(format!("{n}")))), ..value("c", Basis::Local) }).unwrap();
     }
     let refused =
         put(&replica, &Put { id: Some(Box::new(Bytes::from_static(b"one more"))), ..value("d", Basis::Local) });
-    assert_eq!(refused, Err(NotStored::Failed(Failure::ContextFull { limit: 4096 })));
+    assert_eq!(refused, Err(NotStored::Failed(Failure::ContextFull { limit: 8192 })));
     let context = put(&replica, &value("e", Basis::Local)).unwrap();
     put(&replica, &value("f", Basis::given(context))).unwrap();
 }
@@ -212,9 +212,10 @@ fn siblings_are_bounded_and_a_context_from_the_far_future_is_refused() {
 fn retries_with_the_same_request_id_create_only_one_sibling() {
     let replica = replica();
     let tried = Put { id: Some(Box::new(Bytes::from_static(b"id"))), ..value("a", Basis::Nothing) };
-    let first = put(&replica, &tried).unwrap();
-    assert_eq!(put(&replica, &tried).unwrap(), first);
-    assert_eq!(replica.read(&key()).unwrap().siblings.len(), 1);
+    put(&replica, &tried).unwrap();
+    let first = replica.read(&key()).unwrap();
+    assert_eq!(put(&replica, &tried).unwrap(), first.context);
+    assert_eq!((first.siblings.len(), replica.read(&key()).unwrap()), (1, first));
 }
 
 #[test]

@@ -190,10 +190,10 @@ fn open_errors_identify_the_unreadable_file() {
     let sound = fs::read(&path).unwrap();
 
     let mut newer = sound.clone();
-    newer[9] = 9;
-    newer[sound.len() / 2 + 9] = 9;
+    newer[9] = 99;
+    newer[sound.len() / 2 + 9] = 99;
     fs::write(&path, newer).unwrap();
-    assert!(matches!(open(settings(dir.path())), Err(OpenError::NewerFormat { found: 9, .. })));
+    assert!(matches!(open(settings(dir.path())), Err(OpenError::NewerFormat { found: 99, .. })));
 
     fs::write(&path, &sound[1..sound.len() / 2]).unwrap();
     assert!(matches!(open(settings(dir.path())), Err(OpenError::Unreadable { path: named, .. }) if named == path));

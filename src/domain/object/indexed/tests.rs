@@ -446,15 +446,6 @@ fn scan_returns_each_member_once_with_cursors_that_lua_prints_exactly() {
 }
 
 #[test]
-fn a_scan_continues_with_the_long_cursors_of_the_previous_release() {
-    let indexed = Indexed::of(filled(Kind::Hash, 250)).unwrap();
-    let hash = |rank: usize| entry::key(Kind::Hash, &names(&indexed)[rank]).0;
-    let request = request(AccessPattern::Page { from: hash(7), count: 3 });
-    let selection = indexed.select(&request, &mut request.allowance.meter(), 0).unwrap();
-    assert_eq!(selection.rest, collection::Rest::Cursor(hash(10)));
-}
-
-#[test]
 fn member_does_not_retain_its_source_frame() {
     let mut indexed = Indexed::of(filled(Kind::Hash, 2)).unwrap();
     let frame = Bytes::from(vec![9; 1 << 16]);

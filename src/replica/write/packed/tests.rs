@@ -226,7 +226,9 @@ impl Twins {
         };
         let old = old.or_else(|| epoch.map(|_| Record::default().encode()));
         let general = self.general.rewrite_decoded((key, old.map(under_epoch)), kind, reading, terms);
-        assert_eq!(format!("{fast:?}"), format!("{general:?}"));
+        assert_eq!(format!("{:?}", fast.0), format!("{:?}", general.0));
+        let plain = |new: &KeyValue| new.shared_value().map(|record| without_sum(key, record));
+        assert_eq!(fast.1.as_ref().map(plain), general.1.as_ref().map(plain));
         for replica in [&self.fast, &self.general] {
             replica.store.update(&mut Batch::new(), key.as_bytes(), |_| ((), fast.1.clone())).unwrap();
         }
@@ -238,12 +240,26 @@ impl Twins {
         if let Some(copy) = stored {
             merge_put(&self.general, key, copy);
         }
-        assert_eq!(self.record(key), self.general.store.get(key.as_bytes()).unwrap());
+        self.assert_same(key);
+    }
+
+    fn assert_same(&self, key: &StorageKey) {
+        let plain =
+            |replica: &Replica| replica.store.get(key.as_bytes()).unwrap().map(|record| without_sum(key, record));
+        assert_eq!(plain(&self.fast), plain(&self.general));
     }
 
     fn record(&self, key: &StorageKey) -> Option<Bytes> {
         self.fast.store.get(key.as_bytes()).unwrap()
     }
+}
+
+/// Checks the sum of digests that only the packed form stores, and returns the record as the decoded form writes it.
+fn without_sum(key: &StorageKey, stored: Bytes) -> Bytes {
+    let plain = Record::decode(&stored).unwrap().encode();
+    let digest = |bytes: &Bytes| record::packed(bytes).map(|(_, held)| held.digest(key));
+    assert_eq!(digest(&stored), digest(&plain));
+    plain
 }
 
 fn terms(now_ms: u64) -> WriteTerms {
@@ -438,7 +454,7 @@ fn a_draft_is_accepted_only_on_its_base_and_has_the_result_of_a_merge() {
             assert_eq!(twins.record(&key), Some(old));
             accept(base, &|| true).then_some(())?;
             twins.general.merge_encoded(&mut Batch::new(), &key, &new, (Hlc(1), true), Siblings, None).unwrap();
-            assert_eq!(twins.record(&key), twins.general.store.get(key.as_bytes()).unwrap());
+            twins.assert_same(&key);
             patched.set(patched.get() + usize::from(patch.is_some()));
             Some(())
         };
