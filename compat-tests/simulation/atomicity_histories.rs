@@ -40,7 +40,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::DraftsAfterReboot, a_rebooted_node_edits_beside_a_lagging_one),
     (Mutation::OwnClockTrusted, a_node_boots_with_a_fast_clock_while_another_is_down),
     (Mutation::CountsUnderOldName, a_node_loses_an_increment_and_takes_another),
-    (Mutation::HealingIgnoresLostWrites, self_healing_misses_the_only_durable_copy),
+    (Mutation::HealingIgnoresLostWrites, self_healing_misses_the_only_copy),
     (Mutation::RecoversForgottenWrites, a_vote_outlives_the_transaction_that_it_builds_on),
     (Mutation::WritesWithoutLocks, the_executor_pauses_while_it_writes_in_place),
 ];
@@ -456,14 +456,13 @@ fn a_node_loses_an_increment_and_takes_another() -> Result<(), String> {
     ensure(count == Value::Bulk(b"111".to_vec()), &format!("increments of 1, 10 and 100 add up to {count:?}"))
 }
 
-/// With DW 1, the machine that boots last after a blackout has the only fsynced copy.
-fn self_healing_misses_the_only_durable_copy() -> Result<(), String> {
+/// The machine that boots last after a blackout is the only one whose disk has the write.
+fn self_healing_misses_the_only_copy() -> Result<(), String> {
     let mut run = without_fsyncs(3)?;
     let homes = run.preference_list("k");
-    run.ask(homes[0], &["DYN.DATABASE", "0", "DW", "1"])?;
     run.pass(3_000)?;
     run.ask(homes[0], &["SET", "k", "paid"])?;
-    (0..3).for_each(|at| cut_power(&mut run, at, usize::MAX));
+    (0..3).for_each(|at| cut_power(&mut run, at, if at == homes[0] { 0 } else { usize::MAX }));
     boot(&mut run, &homes[1..])?;
     for at in &homes[1..] {
         run.ask(*at, &["CONFIG", "SET", "auto-forget-after-ms", "2000", "auto-forget-below-n", "yes"])?;
@@ -471,7 +470,7 @@ fn self_healing_misses_the_only_durable_copy() -> Result<(), String> {
     run.pass(15_000)?;
     run.end(&Fault::Down(homes[0], End::Stopped));
     run.pass(5_000)?;
-    ensure(run.ask(homes[1], &["EXISTS", "k"])? == Value::Integer(1), "the durable write is lost")
+    ensure(run.ask(homes[1], &["EXISTS", "k"])? == Value::Integer(1), "the write is lost")
 }
 
 /// Two unrelated transactions share a group. Only an acceptor that is no home node of the second one keeps its log.
@@ -568,7 +567,7 @@ fn transfers_stay_whole_when_any_nodes_lose_power() {
 }
 
 #[test]
-fn rebooted_nodes_wait_longer_for_an_absent_one_if_it_may_have_the_only_durable_copy() {
+fn rebooted_nodes_wait_for_an_absent_one_if_it_may_have_the_only_copy() {
     with_seeds(2, || {
         let (mut run, dw) = (without_fsyncs(3)?, TIMING.get() % 2);
         run.ask(0, &["DYN.DATABASE", "0", "DW", &dw.to_string()])?;
@@ -576,10 +575,11 @@ fn rebooted_nodes_wait_longer_for_an_absent_one_if_it_may_have_the_only_durable_
         run.pass(50)?;
         (0..3).for_each(|at| cut_power(&mut run, at, if at == 2 { 0 } else { usize::MAX }));
         boot(&mut run, &[0, 1])?;
-        run.pass(2_000)?;
-        ensure(run.ask(0, &["SETNX", "order", "new"]).is_err(), "the nodes did not wait")?;
-        run.pass(30_000)?;
-        ensure(run.ask(0, &["SETNX", "other", "v"]).is_ok() == (dw == 0), "the wait must end only without DW")?;
+        for pause_ms in [2_000, 30_000] {
+            run.pass(pause_ms)?;
+            let reply = run.ask(0, &["SETNX", "order", "new"]).ok();
+            ensure(reply == (dw > 0).then_some(Value::Integer(0)), &format!("with DW {dw}, SETNX returned {reply:?}"))?;
+        }
         settle(&mut run, &["order"])?;
         ensure(run.ask(0, &["SETNX", "order", "new"])? == Value::Integer(0), "the write is lost")?;
         ensure(run.wait(20_000, |run| !node(run, 0).participant.is_unsure())?, "the node stays unsure")
