@@ -18,7 +18,7 @@ use crate::config::directives::RedisFiles;
 use crate::config::load::Loaded;
 use crate::config::value::StorageEngine;
 use crate::storage::data_dir::DataDir;
-use crate::storage::data_dir::checksummed_file::{self, absent_if_damaged};
+use crate::storage::data_dir::checksummed_file::{self, At, absent_if_damaged};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
@@ -80,30 +80,38 @@ fn by_hand(path: &Path) -> String {
     format!("move {} away, start the node, and load the file with `dynamis-server import`", path.display())
 }
 
-fn existing_file(files: &RedisFiles, dir: &Path) -> Option<PathBuf> {
-    // A file that cannot be checked may hold data, unless the whole directory is unusable, which the node reports.
-    files.candidates(dir).into_iter().find(|path| path.try_exists().unwrap_or_else(|_| dir.read_dir().is_ok()))
+fn existing_file(files: &RedisFiles, dir: &Path) -> Result<Option<PathBuf>, String> {
+    for path in files.candidates(dir) {
+        match path.try_exists().at(&path) {
+            Ok(true) => return Ok(Some(path)),
+            // A file that cannot be checked may hold data, unless the whole directory is unusable, which the node reports.
+            Err(error) if dir.read_dir().is_ok() => return Err(error.to_string()),
+            _ => {}
+        }
+    }
+    Ok(None)
 }
 
 /// Returns the file that Redis would load with the same configuration, if that names one and it exists.
-fn configured_file(loaded: &Loaded) -> Option<PathBuf> {
-    existing_file(loaded.redis.files.as_ref()?, &loaded.config.dir)
+fn configured_file(loaded: &Loaded) -> Result<Option<PathBuf>, String> {
+    loaded.redis.files.as_ref().map_or(Ok(None), |files| existing_file(files, &loaded.config.dir))
 }
 
 /// The dump and the append-only file that exist under these names.
-fn dump_and_log(names: &RedisFiles, dir: &Path) -> [Option<PathBuf>; 2] {
-    [false, true].map(|is_append_only| existing_file(&RedisFiles { is_append_only, ..names.clone() }, dir))
+fn dump_and_log(names: &RedisFiles, dir: &Path) -> Result<[Option<PathBuf>; 2], String> {
+    let find = |is_append_only| existing_file(&RedisFiles { is_append_only, ..names.clone() }, dir);
+    Ok([find(false)?, find(true)?])
 }
 
 /// Returns the file that Redis would load. Fails if Redis has left data that the configuration does not clearly select.
 fn file_to_import(loaded: &Loaded) -> Result<Option<PathBuf>, String> {
     let dir = &loaded.config.dir;
-    let [dump, log] = dump_and_log(&RedisFiles::default(), dir);
-    let unselected = match (&loaded.redis.files, configured_file(loaded)) {
+    let [dump, log] = dump_and_log(&RedisFiles::default(), dir)?;
+    let unselected = match (&loaded.redis.files, configured_file(loaded)?) {
         (_, Some(path)) => return Ok(Some(path)),
         (None, _) if log.is_none() => return Ok(dump),
         (None, _) => log,
-        (Some(names), _) => dump_and_log(names, dir).into_iter().chain([log, dump]).flatten().next(),
+        (Some(names), _) => dump_and_log(names, dir)?.into_iter().chain([log, dump]).flatten().next(),
     };
     let Some(path) = unselected else { return Ok(None) };
     Err(format!(
@@ -120,9 +128,9 @@ fn refuse_newer_data(loaded: &Loaded) -> Result<(), String> {
     let imported = Origin::load(dir)?;
     // A configuration that was converted to TOML no longer names Redis's files.
     let recorded_file = || Some(dir.join(&imported.as_ref()?.path)).filter(|path| path.is_file());
-    let named = configured_file(loaded).or_else(recorded_file);
-    let usual_dump = || existing_file(&RedisFiles::default(), dir).filter(|_| loaded.redis.files.is_none());
-    let Some(path) = named.clone().or_else(usual_dump) else { return Ok(()) };
+    let named = configured_file(loaded)?.or_else(recorded_file);
+    let usual_dump = if loaded.redis.files.is_none() { existing_file(&RedisFiles::default(), dir)? } else { None };
+    let Some(path) = named.clone().or(usual_dump) else { return Ok(()) };
     let is_newer = match imported.filter(|_| named.is_some()) {
         Some(imported) => Origin::of(dir, &path).map(|current| current != imported),
         // No record says what this file held at the first start.
@@ -184,7 +192,7 @@ fn run(loaded: &Loaded, path: &Path, marker: &Path) -> Result<String, String> {
 
 /// Without `dir`, Redis uses the working directory, and a node uses a folder of its own.
 fn warn_of_working_directory() {
-    for path in dump_and_log(&RedisFiles::default(), Path::new(".")).into_iter().flatten() {
+    for path in dump_and_log(&RedisFiles::default(), Path::new(".")).unwrap_or_default().into_iter().flatten() {
         tracing::warn!(path = %path.display(), "this file of Redis is outside dir, so it was not imported; load it with `dynamis-server import`");
     }
 }
