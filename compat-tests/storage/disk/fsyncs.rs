@@ -9,10 +9,10 @@ use std::time::{Duration, Instant};
 const FSYNC: Duration = Duration::from_millis(400);
 
 #[test]
-fn an_mset_across_nodes_waits_for_two_fsyncs_and_delays_no_other_write() {
+fn under_everysec_an_mset_across_nodes_waits_for_two_fsyncs_and_delays_no_other_write() {
     let _alone = alone();
     let Some(disk) = BadDisk::new() else { return };
-    let mut cluster = Cluster::prepared(4, &[("request-timeout-ms", "5000")], None);
+    let mut cluster = Cluster::prepared(4, &[("appendfsync", "everysec"), ("request-timeout-ms", "5000")], None);
     cluster.nodes.iter_mut().for_each(|node| node.environment = disk.environment());
     cluster.start_and_settle();
     let [one, other] = [2, 3].map(|absent| cluster.key_where("spread", |homes| !homes.contains(&absent)));

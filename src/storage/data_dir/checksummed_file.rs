@@ -91,7 +91,7 @@ impl FileError {
 pub(in crate::storage) const CHECK_THE_DISK: &str = "check the disk, its free space and the kernel log";
 
 /// Adds a path to an I/O error.
-pub(in crate::storage) trait At<T> {
+pub(crate) trait At<T> {
     /// Names the file or directory that the operation was applied to.
     fn at(self, path: &Path) -> Result<T, FileError>;
 }
