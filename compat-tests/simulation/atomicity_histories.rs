@@ -145,7 +145,7 @@ fn the_home_nodes_of_one_key_lose_their_logs() -> Result<(), String> {
     })
 }
 
-/// The other key's home nodes have applied the commit, and the executor does not return.
+/// The other key's home nodes have applied the commit, and the executor returns without its data.
 fn the_acceptors_lose_power_before_the_writes_arrive() -> Result<(), String> {
     (0..2).try_for_each(|unlucky| {
         let mut run = with_defaults(5)?;
@@ -158,9 +158,12 @@ fn the_acceptors_lose_power_before_the_writes_arrive() -> Result<(), String> {
         run.sync_disks()?;
         run.ask(executor, &["RENAME", &keys[0], &keys[1]])?;
         run.pass(5)?;
-        homes[unlucky].iter().for_each(|node| cut_power(&mut run, *node, usize::MAX));
+        run.begin(&Fault::Down(executor, End::Wiped));
+        distant.iter().for_each(|node| cut_power(&mut run, *node, usize::MAX));
         boot(&mut run, &distant)?;
-        run.pass(40_000)?;
+        run.pass(10_000)?;
+        boot(&mut run, &[executor])?;
+        run.pass(30_000)?;
         exists_once(&mut run, distant[0], &keys)
     })
 }

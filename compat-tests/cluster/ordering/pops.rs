@@ -8,10 +8,11 @@ use crate::harness::wait;
 
 /// Pops the only job of a queue at its first home node, whose links `cut` has just broken. Also returns the home nodes.
 fn pop_in_doubt(cut: impl Fn(&Links, &[usize], &[usize])) -> (Cluster, Vec<usize>) {
-    let cluster = Cluster::start_linked(3, &[], 2);
+    // The pop is in doubt only if it tries to commit in one round, which takes `everysec`. Otherwise it fails to get its
+    // locks.
+    let cluster = Cluster::start_linked(3, &[("appendfsync", "everysec")], 2);
     let homes = cluster.homes(0, 0, "jobs");
     let mut worker = cluster.connect(homes[0]);
-    // The pop is in doubt only if it tries to commit in one round. Otherwise it fails to get its locks.
     wait::until("a pop is in doubt", 4 * VIEW_SECONDS, || {
         heal(&cluster);
         check(&mut worker, &[("DEL jobs", ":…"), ("RPUSH jobs job", ":1"), ("WAIT 2 10000", ":2")]);
