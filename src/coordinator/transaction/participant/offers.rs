@@ -29,13 +29,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
+/// How long a second offer waits for its locks before it suspects a deadlock.
+const STUCK_WAIT: Duration = Duration::from_millis(250);
+
 impl Participant {
     /// Serves [`Request::Offer`](crate::dynamo::message::transaction::Request::Offer).
     pub(super) async fn vote_on(self: &Arc<Self>, draft: &LoggedDraft) -> Response {
         let (replica, from, _epoch) = (&self.replica, draft.id.executor, self.replica.in_flight.enter());
         let keys = Vec::from_iter(draft.bases.iter().map(|(key, _)| key.clone()));
         // A group that has not voted yet may be waiting for this draft at its node.
-        let lock = if self.would_queue(&keys) { None } else { self.lock_to_vote(from, &keys, QUEUE_WAIT).await };
+        let lock = if self.would_queue(&keys) { None } else { self.lock_to_vote(from, &keys).await };
         let Some(lock) = lock else { return Response::Voted(Vote::Deferred) };
         if let Some(reading) = replica.fetch_ahead(keys.iter()) {
             let _ = reading.await;
@@ -72,11 +75,20 @@ impl Participant {
         self.replica.digest_as_home(key, 0) == Ok(base) || (!self.replica.has_index(key) && collected() == Some(base))
     }
 
-    async fn lock_to_vote(&self, from: NodeTag, keys: &[StorageKey], patience: Duration) -> Option<Lock> {
+    fn request_lock(&self, from: NodeTag, keys: &[StorageKey]) -> Lock {
         let tokens = Vec::from_iter(keys.iter().map(|key| lock_token(&self.peers.glance(), from, key)));
-        let lock = self.locks.request(Owner::Transaction, tokens);
-        timeout(patience, lock.granted()).await.ok()?;
+        self.locks.request(Owner::Transaction, tokens)
+    }
+
+    async fn lock_to_vote(&self, from: NodeTag, keys: &[StorageKey]) -> Option<Lock> {
+        let lock = self.request_lock(from, keys);
+        timeout(QUEUE_WAIT, lock.granted()).await.ok()?;
         Some(lock)
+    }
+
+    /// This node's copies of these keys, unless one of them is incomplete or damaged.
+    async fn own_copies(&self, keys: &[StorageKey]) -> Option<Vec<Summary>> {
+        self.inspect(keys).await.summaries.into_iter().collect()
     }
 
     /// Votes on a draft that is in doubt. Unlike the first vote, this one queues for the keys' locks, and catches up with
@@ -94,28 +106,41 @@ impl Participant {
         if self.replica.is_stalled() {
             return Response::Voted(Vote::Refused);
         }
-        let Some(lock) = self.lock_to_vote(from, &keys, patience).await else { return Response::Voted(Vote::Deferred) };
+        let has_mark = |own: &[Summary], at: usize| {
+            offers.get(at).and_then(|one| one.mark).is_some_and(|mark| own[at].seen.covers(&mark))
+        };
+        let judge = |own: &[Summary]| {
+            let view = self.peers.view();
+            let parts = Vec::from_iter(keys.iter().zip(own).map(|(key, own)| ordered_parts(&view, (key, from), own)));
+            check_all(parts.iter().enumerate().map(|(at, (ordered, deciding))| SecondOffer {
+                base: bases[at],
+                ordered,
+                deciding,
+                is_written: at < offers.len(),
+                is_traceable: offers.get(at).is_none_or(|offer| offer.is_traceable),
+                has_mark: has_mark(own, at),
+                collected: first.write.gc_watermark,
+            }))
+        };
+        let lock = self.request_lock(from, &keys);
+        if timeout(STUCK_WAIT, lock.granted()).await.is_err() {
+            // The group that holds the lock may be waiting for this draft at its node. A refusal needs no lock, and is
+            // final unless that group could still supersede the draft.
+            if offers.iter().all(|offer| !offer.is_traceable)
+                && self.own_copies(&keys).await.is_some_and(|own| judge(&own) == Verdict::Reject(Vote::Refused))
+            {
+                return Response::Voted(Vote::Refused);
+            }
+            if timeout(patience.saturating_sub(STUCK_WAIT), lock.granted()).await.is_err() {
+                return Response::Voted(Vote::Deferred);
+            }
+        }
         // A lost vote rules out only an acceptance. The other verdicts rest on writes that the copies already have.
         let has_lost_vote = self.recover_votes(&keys).await.is_err();
-        let Some(own) = self.inspect(&keys).await.summaries.into_iter().collect::<Option<Vec<_>>>() else {
-            return self.abstain_from(&first.records);
-        };
-        let view = self.peers.view();
-        let parts = Vec::from_iter(keys.iter().zip(&own).map(|(key, own)| ordered_parts(&view, (key, from), own)));
-        let has_mark =
-            |at: usize| offers.get(at).and_then(|one| one.mark).is_some_and(|mark| own[at].seen.covers(&mark));
-        let verdict = check_all(parts.iter().enumerate().map(|(at, (ordered, deciding))| SecondOffer {
-            base: bases[at],
-            ordered,
-            deciding,
-            is_written: at < offers.len(),
-            is_traceable: offers.get(at).is_none_or(|offer| offer.is_traceable),
-            has_mark: has_mark(at),
-            collected: first.write.gc_watermark,
-        }));
-        let missing = offers.iter().enumerate().filter(|(at, _)| !has_mark(*at));
+        let Some(own) = self.own_copies(&keys).await else { return self.abstain_from(&first.records) };
+        let missing = offers.iter().enumerate().filter(|(at, _)| !has_mark(&own, *at));
         let writes = Vec::from_iter(missing.map(|(_, offer)| offer.write.clone()));
-        match verdict {
+        match judge(&own) {
             Verdict::Reject(vote) => return Response::Voted(vote),
             Verdict::Complete => {
                 lock.fence(0);
