@@ -33,6 +33,8 @@ pub struct Loans {
     borrowed: Semaphore,
     /// The keys that wait for their turn, each with the round trip to its source.
     waiting: watch::Sender<Vec<(StorageKey, Duration)>>,
+    /// The keys that have their turn.
+    receiving: watch::Sender<Vec<StorageKey>>,
     /// Each collection that a backup or an export reads holds one permit.
     pub dumps: Semaphore,
 }
@@ -44,6 +46,7 @@ impl Default for Loans {
             lanes: Default::default(),
             borrowed: Semaphore::new(BORROWED_MAX),
             waiting: Default::default(),
+            receiving: Default::default(),
             dumps: Semaphore::new(DUMPS_MAX),
         }
     }
@@ -85,7 +88,14 @@ impl Loans {
         let was_busy = lane.try_lock().is_err();
         let waiter = Waiter { loans: self, entry: (key.clone(), round_trip) };
         self.waiting.send_modify(|waiting| waiting.push(waiter.entry.clone()));
-        ((lane.lock().await, self.borrowed.acquire().await), was_busy)
+        let turn = (lane.lock().await, self.borrowed.acquire().await);
+        self.receiving.send_modify(|receiving| receiving.push(key.clone()));
+        ((Receiver { loans: self, key: key.clone() }, turn), was_busy)
+    }
+
+    /// Returns once this node is receiving none of these keys.
+    pub async fn received(&self, keys: &[StorageKey]) {
+        let _ = self.receiving.subscribe().wait_for(|receiving| !receiving.iter().any(|key| keys.contains(key))).await;
     }
 
     /// Returns once a transfer of this key from a much nearer source is waiting for its turn.
@@ -93,6 +103,18 @@ impl Loans {
         let is_nearer = |(other, theirs): &(StorageKey, Duration)| other == key && 2 * *theirs + NEARER_BY < round_trip;
         // The sender lives in `self`, so waiting cannot fail.
         let _ = self.waiting.subscribe().wait_for(|waiting| waiting.iter().any(is_nearer)).await;
+    }
+}
+
+/// Removes a key from the received ones when it is dropped.
+struct Receiver<'a> {
+    loans: &'a Loans,
+    key: StorageKey,
+}
+
+impl Drop for Receiver<'_> {
+    fn drop(&mut self) {
+        self.loans.receiving.send_modify(|receiving| receiving.retain(|key| *key != self.key));
     }
 }
 

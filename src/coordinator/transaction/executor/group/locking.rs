@@ -20,7 +20,7 @@ use bytes::Bytes;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// How often a group checks whether the nodes that have not responded are still worth waiting for.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -41,6 +41,11 @@ impl RunningGroup {
         let own = self.keys.first().filter(|_| self.is_confined).map(|(_, locked)| &locked.homes.read);
         if own.is_some_and(|own| are_spread(keys.iter().map(|key| self.homes(key).read).chain([own.clone()]))) {
             return Err(NotLocked::TooFew(Failure::Aborted, false));
+        }
+        if self.scope.includes_first_region && self.keys.is_empty() {
+            // This node cannot host a key that it is still receiving, and each attempt would block the first region.
+            let Participant { replica, peers, .. } = &*self.participant;
+            timeout(peers.request_timeout(), replica.loans.received(keys)).await.map_err(|_| NotLocked::Contended)?;
         }
         let mut round = self.plan_round(keys, locking);
         let silences = self.participant.first_homes.silences.load(Relaxed);
