@@ -22,6 +22,7 @@ use crate::environment::{mutation, variable, with_logging};
 use crate::faults::Fault;
 use crate::linearizable::report::Report;
 use crate::panics;
+use crate::run::TIMING;
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use judge::Judge;
 use outage::{OTHER_VOTERS, Record};
@@ -72,7 +73,9 @@ const SEED_TIME_MAX: Duration = Duration::from_secs(600);
 /// Each seed gets a new thread, because the server keeps some state in thread-local variables.
 fn simulate(scenario: &Scenario, mutation: Option<Mutation>) -> Result<Record, String> {
     let (sender, receiver) = mpsc::channel();
+    let timing = TIMING.get();
     let run = move || {
+        TIMING.set(timing);
         mutate(mutation);
         let _ = sender.send(with_logging(|| panics::forbid(|| outage::run(scenario))));
     };
@@ -181,8 +184,14 @@ fn each_listed_seed_detects_its_mutation() {
     let mut judge = Judge::start();
     for (mutation, seed) in MUTATIONS {
         let scenario = Scenario::draw(seed, &judge.kinds);
-        let Verdict { findings, .. } = run_seed(&mut judge, &scenario, Some(mutation));
-        assert!(!findings.is_empty(), "seed {seed} no longer detects {mutation:?}");
+        // Any change to the server reorders its events, so the fault may need another timing.
+        let detects = |timing: &u64| {
+            TIMING.set(*timing);
+            !run_seed(&mut judge, &scenario, Some(mutation)).findings.is_empty()
+        };
+        let timing = (0..crate::TIMINGS_MAX).find(detects);
+        assert!(timing.is_some(), "seed {seed} no longer detects {mutation:?}");
+        println!("{mutation:?} is detected with timing {timing:?}");
     }
 }
 
