@@ -82,7 +82,12 @@ pub async fn found(server: &Server, config: &Config, given: &BTreeSet<String>) {
     let has_value = |name: &&str| given.contains(*name) && config.get(name).is_some_and(|value| !value.is_empty());
     let before = last_given(&config.dir);
     let mut now: BTreeSet<&str> = NAMES.into_iter().filter(has_value).collect();
-    for name in &before | &now {
+    let both = &before | &now;
+    // A value that took effect without its record could never be removed.
+    if both != before {
+        record(config, both.clone()).await;
+    }
+    for &name in &both {
         if !now.contains(name) {
             tracing::info!("{name} was removed from the configuration; restoring its default on all nodes");
         }
@@ -96,11 +101,15 @@ pub async fn found(server: &Server, config: &Config, given: &BTreeSet<String>) {
             Err(NotDone::NotEverywhere(why)) => tracing::info!("{name} has not reached every node yet: {why}"),
         }
     }
-    if now != before {
-        let dir = config.dir.clone();
-        // This fails only if the node is stopping, and its next start then repeats it.
-        let _ = spawn_blocking(move || record_given(&dir, &now)).await;
+    if now != both {
+        record(config, now).await;
     }
+}
+
+async fn record(config: &Config, names: BTreeSet<&'static str>) {
+    let dir = config.dir.clone();
+    // This fails only if the node is stopping.
+    let _ = spawn_blocking(move || record_given(&dir, &names)).await;
 }
 
 /// Records the settings that `CONFIG REWRITE` has added to the file, so that removing one of them takes effect too. This
