@@ -300,7 +300,7 @@ fn each_scripted_history_detects_its_mutation() {
 #[test]
 fn every_mutation_has_seeds_a_scripted_history_or_a_model() {
     let has_seeds = |rule: &Mutation| {
-        CAUGHT_BY.iter().any(|(caught, _)| caught == rule) || swarm::MUTATIONS.iter().any(|(caught, _)| caught == rule)
+        CAUGHT_BY.iter().any(|(caught, _)| caught == rule) || swarm::MUTATIONS.iter().any(|(caught, ..)| caught == rule)
     };
     let has_history = |rule: &Mutation| scripted_histories().any(|(needed, _)| needed == rule);
     let has_model = |rule: &Mutation| {

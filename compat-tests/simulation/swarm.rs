@@ -57,9 +57,9 @@ const RARE_SEEDS: [u64; 15] = [
     913_891_604, // Two nodes have lost drafts of one key, and the third has lost power.
 ];
 
-/// The mutations that only the swarm detects, each with a seed that does. If a change of timing disarms that seed, run
-/// `fresh_seeds` with `DYNAMIS_MUTATION` to find another.
-pub const MUTATIONS: [(Mutation, u64); 1] = [(Mutation::UnsureRegionSkipsLocks, 909_426_539)];
+/// The mutations that only the swarm detects, each with a seed that does and the timing to try first. If no timing works
+/// any more, run `fresh_seeds` with `DYNAMIS_MUTATION` to find another.
+pub const MUTATIONS: [(Mutation, u64, u64); 1] = [(Mutation::UnsureRegionSkipsLocks, 909_426_539, 11)];
 
 /// The variable that tells a process of `fresh_seeds` to run one minute, and where to write its totals.
 const TOTALS_FILE: &str = "SWARM_TOTALS_FILE";
@@ -182,14 +182,14 @@ fn fixed_seeds() {
 #[test]
 fn each_listed_seed_detects_its_mutation() {
     let mut judge = Judge::start();
-    for (mutation, seed) in MUTATIONS {
+    for (mutation, seed, known_timing) in MUTATIONS {
         let scenario = Scenario::draw(seed, &judge.kinds);
         // Any change to the server reorders its events, so the fault may need another timing.
         let detects = |timing: &u64| {
             TIMING.set(*timing);
             !run_seed(&mut judge, &scenario, Some(mutation)).findings.is_empty()
         };
-        let timing = (0..crate::TIMINGS_MAX).find(detects);
+        let timing = (known_timing..known_timing + crate::TIMINGS_MAX).find(detects);
         assert!(timing.is_some(), "seed {seed} no longer detects {mutation:?}");
         println!("{mutation:?} is detected with timing {timing:?}");
     }
