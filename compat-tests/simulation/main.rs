@@ -97,9 +97,6 @@ const MUTATED_SEEDS: u64 = 100;
 /// nodes changes every history.
 const SEARCHED_SEEDS: u64 = 1000;
 
-/// The number of network timings to try for a scripted history, because some mutations have to win a race.
-const TIMINGS_MAX: u64 = 20;
-
 /// The number of simulations that run in parallel.
 const THREADS: usize = 2;
 
@@ -267,7 +264,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
 
 /// Looks for a timing with which a history fails because of its mutation. It must never fail without the mutation.
 fn check_history(mutation: Mutation, history: histories::History) -> Result<String, String> {
-    for timing in 0..TIMINGS_MAX {
+    for timing in 0..run::TIMINGS_MAX {
         run::TIMING.set(timing);
         let run = |mutation| with_logging(|| histories::run_history(history, mutation));
         run(None).map_err(|why| format!("is off, but its history failed with timing {timing}: {why}"))?;

@@ -34,6 +34,9 @@ const QUIET_MS: u64 = 3_000;
 /// The name of the machine that the clients run on.
 const CLIENTS_NAME: &str = "clients";
 
+/// The number of network timings to try for a history, because some mutations have to win a race.
+pub const TIMINGS_MAX: u64 = 20;
+
 thread_local! {
     /// An offset to the network's seed, which gives the same scripted history different message latencies.
     pub static TIMING: Cell<u64> = const { Cell::new(0) };

@@ -22,7 +22,7 @@ use crate::environment::{mutation, variable, with_logging};
 use crate::faults::Fault;
 use crate::linearizable::report::Report;
 use crate::panics;
-use crate::run::TIMING;
+use crate::run::{TIMING, TIMINGS_MAX};
 use dynamis::domain::fault_injection::{Mutation, mutate};
 use judge::Judge;
 use outage::{OTHER_VOTERS, Record};
@@ -189,7 +189,7 @@ fn each_listed_seed_detects_its_mutation() {
             TIMING.set(*timing);
             !run_seed(&mut judge, &scenario, Some(mutation)).findings.is_empty()
         };
-        let timing = (known_timing..known_timing + crate::TIMINGS_MAX).find(detects);
+        let timing = (known_timing..known_timing + TIMINGS_MAX).find(detects);
         assert!(timing.is_some(), "seed {seed} no longer detects {mutation:?}");
         println!("{mutation:?} is detected with timing {timing:?}");
     }
