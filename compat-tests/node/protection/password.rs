@@ -1,14 +1,20 @@
 //! Tests that no port is a way around the password, however that was set.
 
+use crate::harness::certificates::Authority;
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::node::Node;
 use crate::harness::ports::free_port;
 use crate::harness::resp::Connection;
 use crate::harness::wait;
+use dynamis::runtime::tls::ciphers::default_provider;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject;
+use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
+use std::sync::Arc;
 
 const SECRET: (&str, &str) = ("cluster-secret", "for-nodes");
 const NO_SECRET: &str = "has a password but no `cluster-secret`";
@@ -82,19 +88,32 @@ fn exchange(stream: io::Result<impl Read + Write>, request: &str) -> String {
     String::from_utf8_lossy(&replies).into_owned()
 }
 
+/// Speaks TLS on a connection to this node.
+fn with_tls(node: &Node, stream: TcpStream) -> StreamOwned<ClientConnection, TcpStream> {
+    let mut roots = RootCertStore::empty();
+    roots.add(CertificateDer::from_pem_file(setting(node, "tls-ca-cert-file")).unwrap()).unwrap();
+    let config =
+        ClientConfig::builder_with_provider(Arc::new(default_provider())).with_safe_default_protocol_versions();
+    let config = config.unwrap().with_root_certificates(roots).with_no_client_auth();
+    StreamOwned::new(ClientConnection::new(Arc::new(config), "localhost".try_into().unwrap()).unwrap(), stream)
+}
+
 /// Tries each port for clients without the password, and returns the number of ports that have refused. The others must
 /// be closed.
 fn refusals(node: &Node) -> usize {
     // A node that is looking for its cluster answers this command, unlike those on keys.
     const WHOAMI: &str = "ACL WHOAMI\r\nQUIT\r\n";
     let port = |name| TcpStream::connect(format!("127.0.0.1:{}", setting(node, name)));
+    let tls_port = |name| port(name).map(|stream| with_tls(node, stream));
     let post = format!(
         "POST /commands HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/x-resp\r\nContent-Length: {}\r\n\r\n{WHOAMI}",
         WHOAMI.len()
     );
-    let tried: [(String, &[&str]); 6] = [
+    let tried: [(String, &[&str]); 8] = [
         (exchange(port("port"), WHOAMI), &["-NOAUTH"]),
         (exchange(port("cluster-view-port"), WHOAMI), &["-NOAUTH"]),
+        (exchange(tls_port("tls-port"), WHOAMI), &["-NOAUTH"]),
+        (exchange(tls_port("cluster-view-tls-port"), WHOAMI), &["-NOAUTH"]),
         (exchange(UnixStream::connect(setting(node, "unixsocket")), WHOAMI), &["-NOAUTH"]),
         (exchange(port("admin-port"), &post), &["-NOAUTH", "nothing was run"]),
         (exchange(port("admin-port"), "GET /metrics HTTP/1.1\r\nHost: localhost\r\n\r\n"), &["401 Unauthorized"]),
@@ -140,26 +159,31 @@ fn assert_not_admitted(cluster: &mut Cluster, settings: &[(&str, &str)], refusal
 
 fn try_every_port(way: Way) {
     let mut cluster = Cluster::prepared(2, &[SECRET], None);
+    let authority = Authority::new();
+    let identity = authority.sign("node");
     for node in &mut cluster.nodes {
-        node.set("admin-port", &free_port().to_string());
-        node.set("sentinel-port", &free_port().to_string());
+        for name in ["admin-port", "sentinel-port", "tls-port", "cluster-view-tls-port"] {
+            node.set(name, &free_port().to_string());
+        }
+        node.set("tls-cert-file", &identity.certificate);
+        node.set("tls-key-file", &identity.key);
+        node.set("tls-ca-cert-file", &authority.file());
+        node.set("tls-auth-clients", "no");
         node.set("unixsocket", node.dir.with_extension("socket").to_str().unwrap());
     }
+    // With a Sentinel port, the first node would close the early connection in any moment without a quorum.
+    cluster.nodes[0].set("sentinel-port", "0");
     set_password(&mut cluster, way);
 
-    // The first node waits for the second, and keeps only its Sentinel port closed.
+    // The first node waits for the second.
     cluster.nodes[0].start();
-    wait::until("the starting node refuses", VIEW_SECONDS, || refusals(&cluster.nodes[0]) >= 5);
+    wait::until("the starting node refuses", VIEW_SECONDS, || refusals(&cluster.nodes[0]) == 7);
     let mut early = cluster.connect(0);
 
     cluster.nodes[1].start();
     wait_for_pair(&cluster, |node| _ = refusals(node));
-    wait::until("the running nodes refuse", VIEW_SECONDS, || cluster.nodes.iter().all(|node| refusals(node) == 6));
-    match early.try_ask(&["GET", "card"]) {
-        Ok(reply) => assert!(reply.error().starts_with("NOAUTH")),
-        // A restarted node with a Sentinel port closes its connections when it finds that it has no quorum.
-        Err(error) => assert!(matches!(way, Way::Commands(_)), "{error}"),
-    }
+    wait::until("the running nodes refuse", VIEW_SECONDS, || cluster.nodes.iter().map(refusals).eq([7, 8]));
+    assert!(early.run("GET card").error().starts_with("NOAUTH"));
     assert_not_admitted(&mut cluster, &[SECRET], NO_PASSWORD);
 
     for node in &mut cluster.nodes[..2] {
