@@ -203,7 +203,7 @@ pub fn conclude(target: Option<&Fate>, others: &[Option<&Fate>]) -> Fate {
         Fate::Ran(_) => 3,
     };
     let fates = || others.iter().flatten().copied();
-    // A target that knows nothing may have abandoned its draft, so one acceptance does not prove a majority.
+    // This is needed only if a target forgets its vote on an abandoned draft. The takeover model passes without it.
     if target == Some(&Fate::Unknown) && fates().filter(|fate| matches!(fate, Fate::Ran(_))).count() == 1 {
         return if fates().any(|fate| *fate == Fate::Pending) { Fate::Pending } else { Fate::Unknown };
     }
