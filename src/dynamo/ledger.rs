@@ -202,12 +202,7 @@ pub fn conclude(target: Option<&Fate>, others: &[Option<&Fate>]) -> Fate {
         Fate::Pending => 2,
         Fate::Ran(_) => 3,
     };
-    let fates = || others.iter().flatten().copied();
-    // This is needed only if a target forgets its vote on an abandoned draft. The takeover model passes without it.
-    if target == Some(&Fate::Unknown) && fates().filter(|fate| matches!(fate, Fate::Ran(_))).count() == 1 {
-        return if fates().any(|fate| *fate == Fate::Pending) { Fate::Pending } else { Fate::Unknown };
-    }
-    fates().max_by_key(weight).cloned().unwrap_or(Fate::Unknown)
+    others.iter().flatten().copied().max_by_key(weight).cloned().unwrap_or(Fate::Unknown)
 }
 
 #[cfg(test)]
@@ -258,7 +253,7 @@ mod tests {
             assert_eq!(conclude(Some(&target), &[Some(&ran); 2]), ran);
             assert_eq!(conclude(Some(&target), &[Some(&not_run), None]), target);
         }
-        assert_eq!(conclude(Some(&Fate::Unknown), &[Some(&not_run), Some(&ran)]), Fate::Unknown);
+        assert_eq!(conclude(Some(&Fate::Unknown), &[Some(&not_run), Some(&ran)]), ran);
     }
 
     #[test]
