@@ -1,5 +1,6 @@
 """Redis's own tests, driven by its own harness in the way it has for servers that somebody else started."""
 
+import itertools
 import re
 import threading
 from pathlib import Path
@@ -68,7 +69,8 @@ SILENT_SECONDS, FILE_SECONDS = 60, 400
 FIRST_MEETING_PORT = 18_000
 FATES = {"ok": PASSED, "err": FAILED, "skip": SKIPPED, "ignore": IGNORED}
 
-next_meeting = iter(range(FIRST_MEETING_PORT, FIRST_MEETING_PORT + 10_000, 100))
+# The black box tests run at the same time, and use the ports from 21,000 on.
+next_meeting = itertools.cycle(range(FIRST_MEETING_PORT, 20_900, 100))
 meeting = threading.Lock()
 
 
