@@ -29,7 +29,7 @@ use crate::peer::handshake::Hello;
 use crate::peer::listener::{Responder, Service};
 use crate::repair::exchange::serve;
 use crate::repair::{pieces, rebuild, reconcile};
-use crate::runtime::env::{boxed, spawn};
+use crate::runtime::env::{boxed, spawn, wall_ms};
 use crate::runtime::offload;
 use crate::util::codec::Damaged;
 use bytes::Bytes;
@@ -105,10 +105,15 @@ impl PeerService {
 /// Refuses a request that arrives before the coordinator exists, so that the sender need not wait for a timeout. No
 /// copy is read or stored. A forwarded request is reported as not started, so the sender can try another node.
 fn not_yet(body: &Bytes, answer: Responder) {
-    if let Ok(Control::Join(_) | Control::TakePlace(_)) = Control::decode(body) {
+    match Control::decode(body) {
         // This node may be about to load a saved cluster. `NoClusterYet` would let the first seed create a second
         // cluster.
-        return answer.send(Control::JoinResponse(Err(Refusal::Busy)).encode());
+        Ok(Control::Join(_) | Control::TakePlace(_)) => {
+            return answer.send(Control::JoinResponse(Err(Refusal::Busy)).encode());
+        }
+        // A node that has just started delays its clients' commands until it has read another clock.
+        Ok(Control::Time) => return answer.send(Control::TimeIs(wall_ms(), None).encode()),
+        _ => {}
     }
     let (Some(&DATA), Some(question)) = (body.first(), body.get(1)) else { return };
     let mut rest = body.slice(2..);
