@@ -1,10 +1,13 @@
 """Situations in which a migration could end too early, never, or without some of the data."""
 
 import signal
+import socket
 import subprocess
+from contextlib import suppress
 
 from operations.backups.data import LIBRARY
 from operations.backups.real_servers import REDIS_7
+from operations.backups.relay import Relay
 from operations.backups.subcommands import Subcommand, expect
 from operations.cluster import Cluster
 from operations.lab import wait_until
@@ -108,12 +111,27 @@ def several_nodes(stage: Stage) -> None:
     assert "neither" in Migration(source, target, "--mirror", "--from", Shards(stage).url()).error()
 
 
+class LateWriter(Relay):
+    """Rewrites a key with its own value before each request that it forwards."""
+
+    def __init__(self, stage: Stage, server: Server):
+        self.server = server
+        super().__init__(stage, server.port)
+
+    def forward(self, source: socket.socket, target: socket.socket) -> None:
+        with suppress(OSError):
+            writer = self.server.connect()
+            while received := source.recv(1 << 16):
+                writer("SET", "state", "same")
+                target.sendall(received)
+            target.shutdown(socket.SHUT_WR)
+
+
 def late_write(stage: Stage) -> None:
     """Without --follow, a writer fails the migration even if no comparison ever sees a difference."""
     source, target = Server(stage), new_target(stage)
     source("SET", "state", "same")
-    migration = Migration(source, target)
-    wait_until("the migration has ended", lambda: source("SET", "state", "same") and migration.process.poll() is not None, 180)
+    migration = Subcommand(stage, "migrate", "--from", LateWriter(stage, source).url, *target.urls("--to"))
     assert "stop all writers" in migration.error()
     expect(Migration(source, target, "--mirror").summary(), written=0)
 
