@@ -9,6 +9,7 @@ from operations.backups.data import LIBRARY
 from operations.backups.real_servers import REDIS_7
 from operations.backups.relay import Relay
 from operations.backups.subcommands import Subcommand, expect
+from operations.client import Connection
 from operations.cluster import Cluster
 from operations.lab import wait_until
 from operations.migrations.faults import wait_until_replicating
@@ -112,15 +113,11 @@ def several_nodes(stage: Stage) -> None:
 
 
 class LateWriter(Relay):
-    """Rewrites a key with its own value before each request that it forwards."""
-
-    def __init__(self, stage: Stage, server: Server):
-        self.server = server
-        super().__init__(stage, server.port)
+    """Rewrites a key with its own value before each request or reply that it forwards."""
 
     def forward(self, source: socket.socket, target: socket.socket) -> None:
         with suppress(OSError):
-            writer = self.server.connect()
+            writer = Connection(self.target_port)
             while received := source.recv(1 << 16):
                 writer("SET", "state", "same")
                 target.sendall(received)
@@ -131,7 +128,7 @@ def late_write(stage: Stage) -> None:
     """Without --follow, a writer fails the migration even if no comparison ever sees a difference."""
     source, target = Server(stage), new_target(stage)
     source("SET", "state", "same")
-    migration = Subcommand(stage, "migrate", "--from", LateWriter(stage, source).url, *target.urls("--to"))
+    migration = Subcommand(stage, "migrate", "--from", LateWriter(stage, source.port).url, *target.urls("--to"))
     assert "stop all writers" in migration.error()
     expect(Migration(source, target, "--mirror").summary(), written=0)
 
