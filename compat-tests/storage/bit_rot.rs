@@ -130,15 +130,17 @@ fn size(path: &Path) -> usize {
     written_bytes(path).unwrap_or(0) as usize
 }
 
-fn largest(dir: &Path, folder: &str) -> PathBuf {
-    files(&dir.join(folder)).swap_remove(0)
-}
-
 fn flip(path: &Path, at: usize) {
     let (file, mut byte) = (File::options().read(true).write(true).open(path).unwrap(), [0]);
     file.read_exact_at(&mut byte, at as u64).unwrap();
     file.write_all_at(&[byte[0] ^ 0x5a], at as u64).unwrap();
     println!("flipped byte {at} of {}", path.display());
+}
+
+/// Flips a byte in each table of one of fjall's keyspaces. A table that a compaction has replaced stays on the disk for a
+/// while, so any single one may be garbage.
+fn flip_tables(dir: &Path, keyspace: u8) {
+    files(&dir.join(format!("objects/keyspaces/{keyspace}/tables"))).iter().for_each(|table| flip(table, 40));
 }
 
 /// Flips a byte in the last occurrence of `text` in the files of a folder.
@@ -242,7 +244,7 @@ fn the_scrub_finds_damage_in_unread_data() {
     flip_text(&dir, "objects/sstables", &string(FIELDS / 2));
     flip_text(&dir, "objects/blobs", &blob(1));
     flip_text(&dir, "objects/log", &string(19));
-    flip(&largest(&dir, "objects/keyspaces/2/tables"), 40);
+    flip_tables(&dir, 2);
     flip(&dir.join("identity"), 20);
     scrub(&cluster, 2);
     wait::until("all five are counted", 10, || info::number(&cluster, 2, "records_damaged") >= 5);
@@ -265,7 +267,7 @@ fn a_single_node_names_the_lost_slots_and_serves_the_rest() {
     flip_text(&dir, "objects/sstables", &string(STRINGS - 1));
     flip_text(&dir, "objects/blobs", &blob(1));
     flip_text(&dir, "objects/log", &string(19));
-    flip(&largest(&dir, "objects/keyspaces/2/tables"), 40);
+    flip_tables(&dir, 2);
     cluster.nodes[0].restart();
     errors_of_reads(&cluster, 0);
     scrub(&cluster, 0);
@@ -302,7 +304,7 @@ fn copies_whose_hints_are_damaged_still_reach_their_home_node() {
     let hints = cluster.nodes[2].dir.join("objects/keyspaces/1/tables");
     wait::until("hints are flushed", 10, || files(&hints).first().is_some_and(|table| size(table) > 0));
     let taken = info::number(&cluster, 2, "hints_pending");
-    flip(&largest(&hints, ""), 40);
+    flip_tables(&cluster.nodes[2].dir, 1);
     scrub(&cluster, 2);
     wait::until("the hints are dropped", 10, || info::number(&cluster, 2, "records_damaged") > 0);
     cluster.nodes[3].restart();
