@@ -11,7 +11,6 @@ from operations.backups.relay import Relay
 from operations.backups.subcommands import Subcommand, expect
 from operations.client import Connection
 from operations.cluster import Cluster
-from operations.lab import wait_until
 from operations.migrations.faults import wait_until_replicating
 from operations.migrations.migration import READY, Migration, compare, new_target
 from operations.migrations.sources import Server, Shards
