@@ -91,6 +91,28 @@ fn scripts_use_many_undeclared_keys_of_distant_nodes_in_a_few_rounds() {
     assert_eq!(cluster.connect(4).done("DBSIZE").integer(), 0);
 }
 
+/// The first attempt fails at its first key, before it can tell how many keys the script has.
+#[test]
+fn a_script_whose_first_undeclared_key_is_busy_still_takes_few_rounds() {
+    let cluster = Cluster::start_linked(5, &[], 40);
+    let (mut connection, mut slow) = (connect(&cluster), cluster.connect(1));
+    let held = (0..).map(|at| format!("held:{at}")).find(|key| !cluster.homes(0, 0, key).contains(&0)).unwrap();
+    slow.send(&["EVAL", "redis.call('SET', KEYS[1], 1) while true do end", "1", &held]).unwrap();
+    let home = cluster.homes(0, 0, &held)[0];
+    let ids: Vec<Value> = (0..5).map(|node| cluster.connect(node).done("CLUSTER MYID")).collect();
+    wait::until("the slow script holds its key", 20, || {
+        ids.contains(cluster.connect(home).done(&format!("DYN.EXPLAIN {held}")).field("locked-by"))
+    });
+    let aborted = cluster.info(0, "transactions_aborted");
+    let add = "redis.call('INCR', ARGV[1]) for i = 1, 1000 do redis.call('INCR', 'n:' .. i) end return 1";
+    connection.send(&["EVAL", add, "0", &held]).unwrap();
+    wait::until("the first attempt fails", 20, || cluster.info(0, "transactions_aborted") > aborted);
+    // `SCRIPT KILL` could stop both scripts.
+    (1..5).for_each(|node| drop(cluster.connect(node).done("CONFIG SET script-timeout-ms 100")));
+    assert_eq!(connection.receive().unwrap(), Value::Integer(1));
+    assert_eq!(connection.done(&format!("MGET {held} n:1 n:1000")).to_string(), r#"["1", "1", "1"]"#);
+}
+
 /// The node grants the locks, and stalls before it is asked for its copies.
 #[test]
 fn a_script_borrows_the_copies_of_a_node_that_has_stalled() {

@@ -8,7 +8,8 @@
 //! In a cluster, the first attempt is [optimistic](TransactionKind::OptimisticScripts), and so are a few more if the
 //! script finds many keys. Such an attempt may see an impossible state and loop forever, so its reads are confirmed
 //! when it stops finding keys, and whenever their number has multiplied. The remaining attempts lock each key before
-//! they use it. A script within an `EXEC` makes the same attempts from a savepoint of that transaction.
+//! they use it. That costs a round trip per key, so a script that turns out to have many keys becomes optimistic again.
+//! A script within an `EXEC` makes its attempts from a savepoint of that transaction.
 //!
 //! Each attempt starts [inline], and moves to a script thread if necessary.
 
@@ -85,11 +86,19 @@ struct Attempt {
     locked_undeclared: usize,
     /// The number of earlier optimistic attempts that count as failed.
     failures: u32,
+    /// Whether the attempt locks its keys one by one only because the script seemed to have few.
+    expects_few_keys: bool,
 }
 
 /// An attempt that other commands wait for.
-const SHORT: Attempt =
-    Attempt { must_be_short: true, follows_others: false, growth: Growth::Gradual, locked_undeclared: 0, failures: 0 };
+const SHORT: Attempt = Attempt {
+    must_be_short: true,
+    follows_others: false,
+    growth: Growth::Gradual,
+    locked_undeclared: 0,
+    failures: 0,
+    expects_few_keys: false,
+};
 
 /// Why a run has no reply to commit.
 enum Interrupted {
@@ -97,6 +106,8 @@ enum Interrupted {
     Failed(Failure),
     /// The script is delaying the other transactions in its group.
     TooLong,
+    /// The script has more undeclared keys than it should lock one by one.
+    ManyKeys,
     /// Lua was refused memory; this is the error line.
     OutOfMemory(String),
     /// The script has exceeded another limit of the interpreter; this is the error line.
@@ -284,7 +295,9 @@ impl Supervisor<'_> {
             };
             let (is_optimistic, started) = (kind == TransactionKind::OptimisticScripts, Instant::now());
             let must_be_short = !coordinator.is_single_node() && transaction.shares_group().await;
-            let ran = self.run_once(&open, Attempt { must_be_short, growth, failures, ..SHORT }).await;
+            let expects_few_keys = !is_optimistic && (1..OPTIMISTIC_FAILURES_MAX).contains(&failures);
+            let attempt = Attempt { must_be_short, growth, failures, expects_few_keys, ..SHORT };
+            let ran = self.run_once(&open, attempt).await;
             offload::begin_if(offload::is_large(open.discovered_count(), 0)).await;
             coordinator.stats.transactions_aborted.fetch_add(u64::from(ran.is_err()), Relaxed);
             let failed = match ran {
@@ -306,6 +319,11 @@ impl Supervisor<'_> {
                     transaction.close_group().await;
                     transaction.discard().await;
                     sharing = Sharing::Never;
+                    None
+                }
+                Err(Interrupted::ManyKeys) => {
+                    transaction.discard().await;
+                    kind = TransactionKind::OptimisticScripts;
                     None
                 }
                 Err(Interrupted::OutOfMemory(_)) if growth == Growth::Gradual => {
@@ -424,10 +442,13 @@ impl Supervisor<'_> {
                     "ERR the script ran for {limit_ms} ms and was stopped; nothing was changed; check it for an endless loop, \
                      or raise script-timeout-ms"
                 ));
+            } else if attempt.expects_few_keys && discovered > MANY_KEYS {
+                break Interrupted::ManyKeys;
             }
         };
         open.fail(Failure::ScriptStopped);
-        if timeout(STOP_MAX, running).await.is_err() && !matches!(interrupted, Interrupted::TooLong) {
+        let restarts = matches!(interrupted, Interrupted::TooLong | Interrupted::ManyKeys);
+        if timeout(STOP_MAX, running).await.is_err() && !restarts {
             let sha = String::from_utf8_lossy(&self.invocations[0].script.sha);
             tracing::warn!(%sha, "a script did not stop, and uses a thread until it does; check its string patterns");
         }
