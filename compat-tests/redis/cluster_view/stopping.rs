@@ -98,6 +98,9 @@ fn a_node_that_stops_sends_its_clients_elsewhere_first() {
         assert!(!plain.run(&format!("GET {key}")).is_error(), "the main port still serves requests");
         drop(idle);
         wait::until("the node has ended", 20, || Connection::open(start).is_err());
+        let written = || cluster.connect(0).done(&format!("GET {key}")).text().parse::<usize>().unwrap();
+        let before = written();
+        wait::until("the client goes on at another node", 20, || client.is_finished() || written() > before + 10);
         drop(running);
         client.join().expect("the client finishes successfully")
     });

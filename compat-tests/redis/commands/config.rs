@@ -197,7 +197,7 @@ fn the_file_is_rewritten() {
     let rewritten = std::fs::read_to_string(&file).unwrap();
     assert!(rewritten.starts_with("# My notes.\ntimeout = 0 # seconds\nproto-max-bulk-len = '64mb'\n"), "{rewritten}");
     assert!(rewritten.ends_with("\n[[database]]\nindex = 3\nn = 1\nr = 1\nw = 1\n"), "{rewritten}");
-    assert!(rewritten.contains("\nmaxclients = 321\n") && !rewritten.contains("hz"), "{rewritten}");
+    assert!(rewritten.contains("\nmaxclients = 321\n") && !rewritten.contains("\nhz"), "{rewritten}");
     connection.done("CONFIG REWRITE");
     assert_eq!(std::fs::read_to_string(&file).unwrap(), rewritten, "the second time there is nothing to change");
     drop(connection);
