@@ -8,8 +8,9 @@
 //! In a cluster, the first attempt is [optimistic](TransactionKind::OptimisticScripts), and so are a few more if the
 //! script finds many keys. Such an attempt may see an impossible state and loop forever, so its reads are confirmed
 //! when it stops finding keys, and whenever their number has multiplied. The remaining attempts lock each key before
-//! they use it. That costs a round trip per key, so a script that turns out to have many keys becomes optimistic again.
-//! A script within an `EXEC` makes its attempts from a savepoint of that transaction.
+//! they use it. That costs a round trip per key, so a script that turns out to have many keys becomes optimistic again,
+//! unless it has used up those attempts. A script within an `EXEC` makes its attempts from a savepoint of that
+//! transaction.
 //!
 //! Each attempt starts [inline], and moves to a script thread if necessary.
 
@@ -295,6 +296,7 @@ impl Supervisor<'_> {
             };
             let (is_optimistic, started) = (kind == TransactionKind::OptimisticScripts, Instant::now());
             let must_be_short = !coordinator.is_single_node() && transaction.shares_group().await;
+            // A single node counts no failures, because it never runs a script optimistically.
             let expects_few_keys = !is_optimistic && (1..OPTIMISTIC_FAILURES_MAX).contains(&failures);
             let attempt = Attempt { must_be_short, growth, failures, expects_few_keys, ..SHORT };
             let ran = self.run_once(&open, attempt).await;
