@@ -6,6 +6,7 @@
 //! | module | job |
 //! |---|---|
 //! | `connection`, `clock`, `cluster`, `pace` | one connection; a server's time; failover among nodes; the rate limit |
+//! | `evictions` | notices that a cache drops keys during a load |
 //! | `progress`, `arguments`, `selection`, `skipped` | what the operator sees and types |
 //! | `loader` | writes keys so that retries and crashes neither lose nor double them |
 //! | `side`, `source` | lists and reads the keys of a cluster, and of any Redis |
@@ -22,6 +23,7 @@ mod connection;
 mod clock;
 mod pace;
 mod cluster;
+mod evictions;
 mod progress;
 mod selection;
 mod skipped;

@@ -2,7 +2,8 @@
 //!
 //! # Contract
 //! - Without `--replace`, the loader writes only keys that do not exist, and [compares](existing) the others.
-//! - It reports success only if each key has arrived, was already there, or is left out by an option.
+//! - It reports success only if each key has arrived, was already there, or is left out by an option, and
+//!   if the cluster has [evicted](super::evictions) no key meanwhile.
 //! - A key whose write is in doubt is set aside, and written again after `DYN.STABLE`.
 //! - The checkpoint advances only after `DYN.STABLE`, and success is reported only after it.
 //! - A key that takes several requests is [listed in the cluster](unfinished) first, and any later run replaces it. Otherwise
@@ -14,6 +15,7 @@ pub mod unfinished;
 pub mod writer;
 
 use super::cluster::{Cluster, RetryBudget, STABLE_SOON};
+use super::evictions::{self, Evictions};
 use super::progress::{Summary, notice, seconds, shown};
 use super::skipped::Skipped;
 use crate::command::rdb::record::Record;
@@ -79,6 +81,7 @@ pub struct Loader {
     pub cluster: Cluster,
     pub checkpoint: Checkpoint,
     unfinished: Unfinished,
+    evictions: Evictions,
     if_different: IfDifferent,
     skips_siblings: bool,
     /// The generation of each database when the load began, and the databases that it has keys for.
@@ -120,6 +123,7 @@ impl Loader {
         let identity = xxh3_64(format!("{input} {if_different:?} {skips_siblings} {generations:?}").as_bytes());
         let checkpoint = Checkpoint::open(folder.join(format!("dynamis-{identity:016x}.checkpoint")))?;
         let mut loader = Loader {
+            evictions: Evictions::watch(&mut cluster, checkpoint.evicted)?,
             unfinished: Unfinished::read(&mut cluster)?,
             cluster,
             counts: Counts { failed: checkpoint.failed, differing: checkpoint.differing, ..Counts::default() },
@@ -337,6 +341,8 @@ impl Loader {
         if self.unfinished.remove_completed(&mut self.cluster)? {
             self.cluster.require_stable()?;
         }
+        self.evictions.poll_all(&mut self.cluster)?;
+        self.checkpoint.record("evicted", self.evictions.total)?;
         self.checkpoint.record("failed", self.counts.failed)?;
         self.checkpoint.record("differing", self.counts.differing)?;
         self.checkpoint.record("position", self.next.max(self.checkpoint.position)).map(|()| true)
@@ -368,7 +374,7 @@ impl Loader {
     pub fn is_complete(&self) -> bool {
         let differs =
             self.if_different == IfDifferent::Fail && self.counts.differing + self.counts.differing_libraries > 0;
-        self.counts.failed == 0 && self.unfinished.count() == 0 && !differs
+        self.counts.failed == 0 && self.evictions.total == 0 && self.unfinished.count() == 0 && !differs
     }
 
     /// Ends a load that has [settled](Loader::settle).
@@ -394,6 +400,14 @@ impl Loader {
             if self.if_different == IfDifferent::Fail {
                 text += " Overwrite them with --replace, or accept them with --keep-existing.";
             }
+        }
+        if let evicted @ 1.. = self.evictions.total {
+            fields["evicted"] = json!(evicted);
+            text += &format!(
+                "\nThe cluster evicted {evicted} keys meanwhile, so it may lack some of these. To keep them all, {}, \
+                 and run the command again.",
+                evictions::REMEDY
+            );
         }
         if let count @ 1.. = self.unfinished.count() {
             fields["incomplete"] = json!(count);
@@ -422,6 +436,7 @@ pub fn interrupted(error: String) -> String {
 /// position N    the first N keys are done, and on the disks of all their home nodes
 /// failed N      the cluster has refused N of them
 /// differing N   N of them exist with another value
+/// evicted N     the cluster has evicted N keys meanwhile
 /// empty 1       the cluster was new when the load began
 /// begun N       key N may have been written in part
 /// ```
@@ -434,6 +449,7 @@ pub struct Checkpoint {
     position: u64,
     failed: u64,
     differing: u64,
+    evicted: u64,
     pub was_empty: bool,
     begun: BTreeSet<u64>,
 }
@@ -462,6 +478,7 @@ impl Checkpoint {
             position: 0,
             failed: 0,
             differing: 0,
+            evicted: 0,
             was_empty: false,
             begun: BTreeSet::new(),
         };
@@ -476,6 +493,7 @@ impl Checkpoint {
             "position" => (self.position, self.begun) = (number, self.begun.split_off(&number)),
             "failed" => self.failed = number,
             "differing" => self.differing = number,
+            "evicted" => self.evicted = number,
             "empty" => self.was_empty = true,
             "begun" => _ = self.begun.insert(number),
             _ => {}

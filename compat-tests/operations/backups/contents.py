@@ -63,7 +63,11 @@ def scan(connection: Connection) -> list[bytes]:
 def with_siblings(connection: Connection, key: bytes, entry: Entry) -> Entry:
     if entry.type == "string":
         return entry._replace(value=(entry.value, connection("DYN.GET", key)[1]))
-    fields = {field: (value, connection("DYN.GET", key, "FIELD", field)[1]) for field, value in entry.value.items()}
+    # A copy holds the visible value of a field once, however many siblings have it (see docs/backup.md).
+    fields = {
+        field: (value, [sibling for sibling in connection("DYN.GET", key, "FIELD", field)[1] if sibling != value])
+        for field, value in entry.value.items()
+    }
     return entry._replace(value=fields)
 
 

@@ -1,5 +1,6 @@
 """Restores into clusters of other sizes, and into a cluster that has data."""
 
+import os
 import re
 
 from operations.backups import contents, data
@@ -146,6 +147,25 @@ def lost_keys(stage: Stage) -> None:
     assert restored[0, b"plain"] == Entry("string", b"value") and (0, b"brief") not in restored
 
 
+def evicting_target(stage: Stage) -> None:
+    """A cache is a good target until one of its nodes evicts, even if the restore is not connected to that node."""
+    source, target = Cluster(stage, 1), Cluster(stage, 3, ("--maxmemory-policy", "allkeys-lru", "--maxdisk", "1gb"))
+    source.connect().pipeline(("SET", number, os.urandom(1000)) for number in range(2000))
+    backup(source).summary()
+    expect(restore(target).summary(), written=2000, evicted=None)
+
+    slow = Subcommand(stage, "restore", stage.repository, "--to", target.url(), "--replace", "--rate", "200kb")
+    slow.run_until("the restore has begun", lambda: any(stage.folder.glob("*.checkpoint")))
+    target.connect(2)("CONFIG", "SET", "maxdisk", "200kb")
+    assert slow.summary(1)["evicted"] > 0
+    assert target.connect()("DBSIZE") < 2000
+
+    # Earlier evictions do not count.
+    target.connect(2)("CONFIG", "SET", "maxdisk", "1gb")
+    wait_until("a restore succeeds", lambda: "evicted" not in restore(target).summary(0, 1))
+    assert target.connect()("DBSIZE") == 2000
+
+
 def flushed_cluster(stage: Stage) -> None:
     """Undoing a flush neither chooses a backup that was taken after it, nor undoes later settings."""
     original, replacement = Cluster(stage, 1), Cluster(stage, 1)
@@ -216,5 +236,5 @@ def wrong_clock(stage: Stage) -> None:
         contents.assert_same(contents.read(target.connect()), expected, "the keys with deadlines")
 
 
-SCENARIOS = [other_sizes, same_cluster, database_options, live_cluster, lost_keys, flushed_cluster, chosen_policies]
+SCENARIOS = [other_sizes, same_cluster, database_options, live_cluster, lost_keys, evicting_target, flushed_cluster, chosen_policies]
 SCENARIOS += [flush_during_restore, wrong_clock]

@@ -1,5 +1,6 @@
 """Situations in which a migration could end too early, never, or without some of the data."""
 
+import os
 import signal
 import socket
 import subprocess
@@ -140,6 +141,16 @@ def partial_cluster(stage: Stage) -> None:
         assert "no owner for 8192 of the 16384 hash slots" in run.error()
 
 
+def evicting_target(stage: Stage) -> None:
+    """The target evicts keys after they were verified."""
+    source, target = Server(stage), Cluster(stage, 1, ("--maxmemory-policy", "allkeys-lru", "--maxdisk", "1gb"))
+    source.connection.pipeline(("SET", number, os.urandom(1000)) for number in range(2000))
+    migration = Migration(source, target, "--follow")
+    migration.wait_until_ready()
+    target.connect()("CONFIG", "SET", "maxdisk", "200kb")
+    assert "the target has evicted" in migration.error()
+
+
 def compared_libraries(stage: Stage) -> None:
     source, target = Server(stage), new_target(stage)
     sides = [(source.connection, {"equal": 1, "value": 1, "missing": 1}), (target.connect(), {"equal": 1, "value": 2, "extra": 1})]
@@ -153,4 +164,4 @@ def compared_libraries(stage: Stage) -> None:
 
 
 SCENARIOS = [early_input, retrying_consumer, several_sources, promoted_replica, several_nodes, late_write, partial_cluster]
-SCENARIOS += [compared_libraries]
+SCENARIOS += [evicting_target, compared_libraries]

@@ -36,8 +36,7 @@ def requests_for_dynamis(rng: random.Random) -> list[tuple]:
     choices = [
         [("DYN.SET", f"siblings:string:{name}", number)],
         [("SET", f"siblings:string:{name}", number)],
-        # A sibling of a field that equals the visible value is copied only once, so these values differ.
-        [("HSET", f"siblings:hash:{name}", "plain", number), ("DYN.SET", f"siblings:hash:{name}", "FIELD", number % 3, rng.random())],
+        [("HSET", f"siblings:hash:{name}", "plain", number), ("DYN.SET", f"siblings:hash:{name}", "FIELD", number % 3, rng.randrange(4))],
         [("HSETEX", f"fields:{name}", "PXAT", YEAR_2100_MS + number, "FIELDS", 1, number % 5, number)],
         [("JSON.SET", f"document:{name}", "$", f'{{"a":[{number},{rng.random()}]}}')],
         [("BF.ADD", f"filter:{name}", number)],

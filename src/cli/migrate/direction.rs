@@ -56,7 +56,7 @@ impl Ends {
                     "--from and --to name the same cluster, so nothing was changed; correct one of them".to_owned()
                 );
             }
-            Box::new(ToDynamis(cluster))
+            Box::new(ToDynamis::new(cluster)?)
         };
         Ok(Ends { source, target, is_way_back })
     }

@@ -10,6 +10,9 @@ use std::time::Duration;
 /// How long the migration waits for one of its ends before it resumes copying.
 pub const SHORT_WAIT: Duration = Duration::from_secs(3);
 
+/// How often the target is checked for evictions and restarts.
+pub const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
 /// The end that is read. It adds what it learns to the migration's [changes](super::changes::Changes).
 pub trait SourceEnd {
     fn side(&mut self) -> &mut dyn Side;
@@ -77,10 +80,8 @@ pub trait TargetEnd {
     /// Replaces all function libraries with these sources.
     fn set_functions(&mut self, wanted: &BTreeSet<Bytes>) -> Result<(), String>;
 
-    /// Whether it may have lost writes since the last call.
-    fn may_have_lost_writes(&mut self) -> Result<bool, String> {
-        Ok(false)
-    }
+    /// Whether it may have lost writes since the last call. Fails if it has evicted keys.
+    fn may_have_lost_writes(&mut self) -> Result<bool, String>;
 
     /// Whether no write is in doubt after at most [`SHORT_WAIT`].
     fn is_stable(&mut self) -> Result<bool, String> {

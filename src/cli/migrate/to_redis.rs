@@ -1,6 +1,6 @@
 //! Redis, Valkey or a Redis Cluster as the target of a migration. Each key is replaced whole, with `RESTORE`.
 
-use super::ends::{TargetEnd, Write};
+use super::ends::{CHECK_INTERVAL, TargetEnd, Write};
 use crate::cli::connection::Endpoint;
 use crate::cli::loader::steps::Outcome;
 use crate::cli::pace::Pace;
@@ -24,9 +24,6 @@ const MAJOR_VERSION_MIN: u32 = 7;
 const PAYLOAD_BYTES_DEFAULT: usize = 512 << 20;
 
 const TOO_LARGE: &str = "its value exceeds proto-max-bulk-len or client-query-buffer-limit";
-
-/// How often the target is checked for evictions and restarts.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct ToRedis {
     servers: Source,

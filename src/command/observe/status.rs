@@ -30,7 +30,7 @@ const SAMPLE_EVERY: Duration = Duration::from_secs(30);
 const SLOW_PER_NODE_MAX: usize = 128;
 
 /// The numeric fields of a node's status, and the metrics from which they come.
-const FIGURES: [(&str, &str); 9] = [
+const FIGURES: [(&str, &str); 10] = [
     ("uptime-s", "dynamis_uptime_seconds"),
     ("clients", "dynamis_connected_clients"),
     ("disk-used-bytes", "dynamis_disk_used_bytes"),
@@ -40,6 +40,7 @@ const FIGURES: [(&str, &str); 9] = [
     ("disk-writable", "dynamis_disk_writable"),
     ("rebuilding", "dynamis_rebuilding"),
     ("last-backup-age-s", "dynamis_last_backup_age_seconds"),
+    ("evicted-keys", "dynamis_evicted_keys_total"),
 ];
 
 /// `DYN.STATUS`
