@@ -242,6 +242,22 @@ fn one_client_wins_each_conditional_write_in_a_pipeline() {
 }
 
 #[test]
+fn with_strict_quorums_a_command_changes_no_key_if_one_of_them_lacks_a_majority() {
+    let mut cluster = Cluster::start(5, &[("sloppy", "no")]);
+    let lost = cluster.key_where("lost", |homes| homes.contains(&3) && homes.contains(&4));
+    let kept = cluster.key_where("kept", |homes| !homes.contains(&3) || !homes.contains(&4));
+    let mut connection = cluster.connect(0);
+    connection.done(&format!("MSET {kept} old {lost} old"));
+    cluster.nodes[3..].iter_mut().for_each(|node| node.kill9());
+    cluster.wait_until_reachable(0, &[0, 1, 2]);
+    for command in [format!("MSET {kept} new {lost} new"), format!("DEL {kept} {lost}")] {
+        let reply = connection.run(&command);
+        assert!(reply.error().starts_with("NOREPLICAS "), "{command}: {reply}");
+        assert_eq!(connection.done(&format!("GET {kept}")).text(), "old", "{command}");
+    }
+}
+
+#[test]
 fn without_a_majority_a_transaction_is_refused_unless_its_own_quorums_can_be_met() {
     let mut cluster = Cluster::start(4, &[]);
     cluster.set_policy(0, 1, "SLOPPY no");

@@ -145,6 +145,10 @@ pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
         (TransactionKind::MultiKey | TransactionKind::ComputedWrites, _) if !facts.quorums_overlap => Mode::Plain,
         (TransactionKind::MergingCommands, _) if facts.is_regional => Mode::Plain,
         (_, None) => Mode::Isolated,
+        // One of its keys is sure to fail, so running key by key could only leave the command half done.
+        (TransactionKind::MultiKey, Some(failure)) if !facts.can_lock && !facts.has_plain_quorums => {
+            Mode::Refused(failure)
+        }
         (TransactionKind::PlainWrites | TransactionKind::MultiKey, _) => relaxed("it can run key by key"),
         (TransactionKind::MergingCommands, _) if facts.has_plain_quorums => relaxed("all its writes merge"),
         (TransactionKind::Commands, _) if facts.has_plain_quorums && facts.is_best_effort => {
@@ -221,7 +225,7 @@ mod tests {
         let no_majority = Some(Failure::NoReplicas { reachable: 1, needed: 2 });
         let strict = Facts { quorums_overlap: true, no_majority, ..Facts::default() };
         let sloppy = Facts { has_plain_quorums: true, ..strict.clone() };
-        assert_eq!(modes(strict), "PlainWrites: Plain, MultiKey: Downgraded, ComputedWrites: Refused");
+        assert_eq!(modes(strict), "PlainWrites: Plain, MultiKey: Refused");
         assert_eq!(
             modes(sloppy.clone()),
             "PlainWrites: Plain, MultiKey: Downgraded, ComputedWrites: Refused, MergingCommands: Downgraded, Commands: Refused"
