@@ -247,9 +247,10 @@ fn with_strict_quorums_a_command_changes_no_key_if_one_of_them_lacks_a_majority(
     let lost = cluster.key_where("lost", |homes| homes.contains(&3) && homes.contains(&4));
     let kept = cluster.key_where("kept", |homes| !homes.contains(&3) || !homes.contains(&4));
     let mut connection = cluster.connect(0);
-    connection.done(&format!("MSET {kept} old {lost} old"));
     cluster.nodes[3..].iter_mut().for_each(|node| node.kill9());
-    cluster.wait_until_reachable(0, &[0, 1, 2]);
+    // Until then, the node may itself be the one that is cut off, and refuses such commands for that reason.
+    wait::until("both nodes are marked as down", 60, || cluster.info(0, "members_down") == 2);
+    connection.done(&format!("SET {kept} old"));
     for command in [format!("MSET {kept} new {lost} new"), format!("DEL {kept} {lost}")] {
         let reply = connection.run(&command);
         assert!(reply.error().starts_with("NOREPLICAS "), "{command}: {reply}");
