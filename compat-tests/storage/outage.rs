@@ -85,8 +85,11 @@ fn expired_values_become_tombstones_while_a_node_is_down_and_stay_deleted() {
     });
 
     let address = cluster.nodes[2].address.to_string();
+    // Each node times the stall by itself, and the other one may have written all the tombstones.
+    wait::until("this node reports the stall", SOON_SECONDS, || {
+        client.done("DYN.BACKGROUND").to_string().contains(&format!("tombstones wait for the node at {address}"))
+    });
     assert_eq!(info::text(&cluster, 0, "cluster_watermark_held_by"), id);
-    assert!(client.done("DYN.BACKGROUND").to_string().contains(&format!("tombstones wait for the node at {address}")));
     let (_, metrics) = http::get((Ipv4Addr::LOCALHOST, admin_port).into(), "/metrics", "");
     let mut awaited =
         metrics.lines().filter(|line| line.starts_with("dynamis_member_awaited{") && line.ends_with(" 1"));
