@@ -46,13 +46,18 @@
 //! - A comparison after a restart waits for a silent node for half of `request-timeout-ms`.
 //! - A reply waits for a silent holder of a [read lease](read_leases) for 110 ms plus about three round trips, and for up to
 //!   1.1 s just after this node has started or joined.
+//! - A flush or swap [holds](holds) all commands, and `KEYS` and `DBSIZE` hold the commits of several keys. A hold ends a
+//!   second after its node has last renewed it, and a command gets `BUSY` if it cannot begin one within the limit for a lock.
 //! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
 pub mod caller;
 pub mod request;
 pub mod first_homes;
 pub mod backlog;
-pub mod best_effort;
+mod majority;
+pub mod barrier;
+pub mod holds;
+pub mod resets;
 pub mod read_leases;
 pub mod deliveries;
 pub mod ledger;
@@ -79,9 +84,9 @@ use crate::domain::key::databases::Databases;
 use crate::domain::object::Object;
 use crate::dynamo::expiry_events::ExpiryEvents;
 use crate::dynamo::message::operation::Failure;
+use crate::membership::Membership;
 use crate::membership::registers::SharedRegisters;
 use crate::membership::view::View;
-use crate::membership::{Membership, NotDone};
 use crate::repair::stability::StabilityDriver;
 use crate::replica::{Merging, Replica};
 use crate::runtime::blocking::ThreadLimit;
@@ -133,7 +138,7 @@ pub struct Caller<'a> {
     pub read_budget: Option<&'a Arc<ReadBudget>>,
     /// Whether the caller is a transaction that holds the locks of all the keys, so that it must not wait for them.
     pub holds_locks: bool,
-    /// The time at which that transaction began. No key may expire between its commands.
+    /// The time at which such a transaction of release 0.8 began. No key may expire between its commands.
     pub frozen_ms: Option<u64>,
     /// Identifies a forwarded batch whose writes have to be recorded.
     pub ticket: Option<&'a Arc<Ticket>>,
@@ -236,13 +241,20 @@ impl Coordinator {
         replica.set_sibling_bytes_max(memory.request_bytes_max() / 2);
         let first_homes = FirstHomes::new(membership.clone(), replica.clone());
         let cluster = Arc::downgrade(&membership);
+        registers.follow(Box::new(move |registers| {
+            cluster.upgrade().iter().for_each(|cluster| cluster.follow_best_effort(registers))
+        }));
+        let cluster = Arc::downgrade(&membership);
         replica.set_merging(Box::new(move |database| {
             let Some(cluster) = cluster.upgrade() else { return Merging::Ordered };
             let view = cluster.glance();
-            match view.is_regional(view.policy(database)) {
+            let policy = view.policy(database);
+            let has_majority = policy.n == 1 || policy.uses_majorities();
+            match view.is_regional(policy) {
                 true if request::placement::is_local(&view, database) => Merging::Tracked,
                 true => Merging::Concurrent,
-                false => Merging::Ordered,
+                false if has_majority && !cluster.is_best_effort(&view, database, policy) => Merging::Ordered,
+                false => Merging::BestEffort,
             }
         }));
         let peers = Peers { membership, request_timeout_ms: Arc::new(request_timeout_ms.into()) };
@@ -315,6 +327,7 @@ impl Coordinator {
             self.draft_queue.watch(),
             self.participant.read_leases.keep_renewing(),
             self.pubsub.repeat_announcements(),
+            self.pubsub.report_missed(),
             self.interests.watch()
         );
     }
@@ -348,36 +361,9 @@ impl Coordinator {
         self.peers.glance()
     }
 
-    /// Flushes databases (bit 0 is database 0) on every reachable node. With `bytes`, it also waits until this node has
-    /// purged their data. An error describes what is known about the outcome.
-    pub async fn flush(self: Arc<Self>, databases: u16, bytes: bool) -> Result<(), NotDone> {
-        if !self.participant.await_proposals_in_cluster().await {
-            let reason = "a transaction is still being committed; nothing changed; try again";
-            return Err(NotDone::NothingChanged(reason.to_owned()));
-        }
-        let flushed = self.peers.membership.flush(databases).await;
-        if self.participant.read_leases.databases(&self.view()) & databases != 0 {
-            self.participant.read_leases.revoke(None).await;
-        }
-        self.interests.report(None, 0);
-        flushed?;
-        if bytes {
-            self.replica.purged(databases).await;
-            self.replica.reclaim().await;
-        }
-        Ok(())
-    }
-
     /// The current mapping from database indexes to stored databases. This call is cheap.
     pub fn databases(&self) -> Databases {
         self.peers.membership.databases()
-    }
-
-    /// Swaps two database indexes below 16 on every reachable node. An error describes what is known about the outcome.
-    pub async fn swap_databases(self: Arc<Self>, first: u8, second: u8) -> Result<(), NotDone> {
-        let swapped = self.peers.membership.swap_databases(first, second).await;
-        self.interests.report(None, 0);
-        swapped
     }
 
     pub fn membership(&self) -> &Arc<Membership> {

@@ -38,6 +38,8 @@ pub mod ring_request;
 pub mod change_state;
 mod announce;
 pub mod flush;
+pub mod best_effort;
+pub mod resets;
 pub mod health;
 pub mod view;
 pub mod contact;
@@ -60,7 +62,7 @@ pub mod registers;
 #[cfg(test)]
 mod tests;
 
-use crate::domain::causality::{NodeId, NodeTag};
+use crate::domain::causality::NodeId;
 use crate::domain::key::databases::Shown;
 use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::object::flush::FlushVectors;
@@ -77,11 +79,13 @@ use crate::replica::clock::NodeClock;
 use announced_address::AnnouncedAddress;
 use arc_swap::{ArcSwap, Guard};
 use change_state::ChangeStatus;
+use flush::FlushLine;
 use parking_lot::Mutex;
+use resets::Resets;
 use ring_request::RingRequest;
 use std::collections::BTreeSet;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -187,9 +191,6 @@ impl NotDone {
 /// The channel that reports whether a change was applied on every reachable node.
 type Done = oneshot::Sender<Result<(), NotDone>>;
 
-/// Each node's latest write timestamps, collected for a flush, or the reason why the collection failed.
-type Collected = Result<Vec<(NodeTag, Reached)>, String>;
-
 /// A node's handle to its cluster membership. The module documentation gives the contract.
 pub struct Membership {
     view: ArcSwap<View>,
@@ -197,6 +198,10 @@ pub struct Membership {
     is_alone: AtomicBool,
     /// A copy of the view's database mapping, for callers that do not need the whole view.
     databases: Shown,
+    /// The stored databases whose `best-effort` is `yes`, and those for which it is `no` (bit 0 is database 0).
+    best_effort: [AtomicU16; 2],
+    /// The flushes and swaps that this node knows.
+    pub resets: Arc<Resets>,
     commands: mpsc::Sender<Command>,
     formed: watch::Sender<bool>,
     /// Whether this node has synchronized its cluster state with another node since it started.
@@ -266,8 +271,8 @@ enum Command {
     HasRequestedQuorums { index: u8, done: oneshot::Sender<bool> },
     NeedsVote { w: usize, done: oneshot::Sender<bool> },
     SetPolicy { index: u8, policy: Policy, done: Done },
-    Flush { databases: u16, done: Done },
-    Collected { databases: u16, collected: Collected, done: Done },
+    DrawFlushLine { databases: u16, done: oneshot::Sender<Result<FlushLine, String>> },
+    Flush { line: FlushLine, done: Done },
     Swap { pair: (u8, u8), done: Done },
     Announce { announced_address: AnnouncedAddress, done: oneshot::Sender<Result<(), String>> },
     Leave(oneshot::Sender<()>),

@@ -224,10 +224,12 @@ async fn finish_forwarded(coordinator: &Coordinator, replica: &Replica) {
             let earlier = replica.in_flight.advance();
             tokio::time::sleep(DRAIN_POLL_INTERVAL + 2 * coordinator.membership().round_trip()).await;
             // Without a quorum, nothing can finish.
-            while !earlier.has_ended() && !coordinator.view().is_cut_off() {
+            while !earlier.has_ended() && !coordinator.membership().is_cut_off(&coordinator.view()) {
                 tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
             }
-            if forwarded() == before && (!coordinator.participant.hosts_drafts() || coordinator.view().is_cut_off()) {
+            if forwarded() == before
+                && (!coordinator.participant.hosts_drafts() || coordinator.membership().is_cut_off(&coordinator.view()))
+            {
                 return;
             }
         }

@@ -115,11 +115,13 @@ const KEYS_AHEAD_MAX: usize = 256;
 /// Called before merging a copy that arrives by repair or handoff, long after it was written. It must not block.
 pub type OnLateCopy = Box<dyn Fn(&StorageKey) + Send + Sync>;
 
-/// How the writes to a database meet those of other regions.
+/// How the Redis writes to a database meet each other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Merging {
     /// One majority orders them.
     Ordered,
+    /// They do not wait for a majority, so both sides of a network partition may write.
+    BestEffort,
     /// The regions write concurrently.
     Concurrent,
     /// They do, and their increments are [tracked](crate::domain::object::tracked).

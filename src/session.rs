@@ -49,6 +49,8 @@ pub struct Scope {
     pub r: Option<u8>,
     /// The write quorum that `DYN.QUORUM` set for plain commands. `None` uses the database's.
     pub w: Option<u8>,
+    /// Whether the connection has used `DYN.GET`, `DYN.SET` or `DYN.DEL`, which work without a majority.
+    pub uses_dynamo: bool,
 }
 
 /// Which replies the client wants to see (`CLIENT REPLY`).

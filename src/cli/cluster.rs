@@ -30,7 +30,9 @@ pub const STABLE_SOON: Duration = Duration::from_secs(5);
 
 /// Whether an error line means that nothing was changed, and that the same request may succeed later.
 pub fn is_transient(line: &str) -> bool {
-    ["NOREPLICAS", "LOADING", "BUSY ", "TRYAGAIN", "MISCONF", "OOM"].iter().any(|prefix| line.starts_with(prefix))
+    ["UNAVAILABLE", "NOREPLICAS", "LOADING", "BUSY ", "TRYAGAIN", "MISCONF", "OOM"]
+        .iter()
+        .any(|prefix| line.starts_with(prefix))
 }
 
 /// Bounds a series of retries.

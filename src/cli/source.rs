@@ -48,8 +48,18 @@ const LIBRARY_BYTES_MAX: usize = 256 << 20;
 
 /// Converts an error reply to an I/O error, which is [permanent](is_permanent) unless the server's state is transient.
 pub fn refusal(line: String) -> io::Error {
-    let transient =
-        ["LOADING", "BUSY ", "TRYAGAIN", "CLUSTERDOWN", "MASTERDOWN", "NOMASTERLINK", "NOREPLICAS", "NOQUORUM", "OOM"];
+    let transient = [
+        "LOADING",
+        "BUSY ",
+        "TRYAGAIN",
+        "CLUSTERDOWN",
+        "MASTERDOWN",
+        "NOMASTERLINK",
+        "NOREPLICAS",
+        "UNAVAILABLE",
+        "NOQUORUM",
+        "OOM",
+    ];
     let is_transient = transient.iter().any(|prefix| line.starts_with(prefix));
     io::Error::new(if is_transient { ErrorKind::Other } else { ErrorKind::PermissionDenied }, line)
 }

@@ -175,7 +175,7 @@ fn read_local(
     }
     if replica.is_incomplete_in(1, &[run]) {
         return done(Reply::error(
-            "NOREPLICAS this node is rebuilding that slot; nothing was changed; ask another home node",
+            "UNAVAILABLE this node is rebuilding that slot; nothing was changed; ask another home node",
         ));
     }
     let reader = replica.clone();

@@ -34,6 +34,7 @@ use crate::command::arguments::{Lifetime, syntax_error};
 use crate::command::step::{Outcomes, Step, Then};
 use crate::command::types::json::normalize;
 use crate::command::{CommandContext, failure};
+use crate::domain::collection::Kind;
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::OperationKind;
 use crate::resp::reply::Reply;
@@ -43,8 +44,8 @@ use options::{GetOptions, WriteOptions, context_of};
 use smallvec::smallvec;
 use write::{Change, Write};
 
-/// `DYN.GET key [FIELD name] [R n] [LOCAL]`: returns the context and every live value, ordered by dot. LOCAL reads only
-/// this node's copy. The context is nil only if there is no record of the key.
+/// `DYN.GET key [FIELD name] [R n] [LOCAL] [DEADLINES]`: returns the context and every live value, ordered by dot. LOCAL reads
+/// only this node's copy. The context is nil only if there is no record of the key.
 pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let mut target = dynamo_target(context, &arguments[1])?;
     let copies = policy::configured(context, target.key().database()).n;
@@ -58,6 +59,7 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
             let held = coordinator.local(&key).map_err(failure::reply_to_read)?;
             match &options.field {
                 Some(name) => field::context_and_values(&held, name, coordinator.now_ms()),
+                None if options.deadlines => Ok(with_deadlines(&held, coordinator.now_ms())),
                 None => Ok(context_and_values(&held, coordinator.now_ms())),
             }
         }));
@@ -65,8 +67,27 @@ pub fn get(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
     target.r = options.r.or(target.r);
     Ok(match options.field {
         Some(name) => field::get(&context.server.coordinator, target, name),
+        None if options.deadlines => {
+            let answer = |outcomes, now_ms| Ok(with_deadlines(&got_one(outcomes)?, now_ms));
+            Step::Ask(smallvec![target.operation(OperationKind::Get)], Then::try_answer(answer))
+        }
         None => Step::Ask(smallvec![target.operation(OperationKind::Get)], Then::Plain(got_siblings)),
     })
+}
+
+/// Adds to the reply of `DYN.GET` the Unix millisecond at which each value expires, or -1 as in `PEXPIRETIME`.
+fn with_deadlines(object: &Object, now_ms: u64) -> Reply {
+    let mut reply = context_and_values(object, now_ms);
+    if let Reply::Array(parts) = &mut reply {
+        let deadlines = match document::is_shown(object, now_ms) {
+            true => vec![object.expiry(now_ms); object.siblings_of(Kind::Json, b"", now_ms).len()],
+            false => object.shown_siblings(now_ms).map(|(sibling, _)| sibling.expiry.1).collect(),
+        };
+        parts.push(Reply::Array(
+            deadlines.into_iter().map(|at_ms| at_ms.map_or(Reply::Integer(-1), Reply::number)).collect(),
+        ));
+    }
+    reply
 }
 
 /// `DYN.SET key [FIELD name] value [CONTEXT c] [W n] [EX s|PX ms|EXAT s|PXAT ms|KEEPTTL] [ID id]`: the context of the write.
@@ -83,7 +104,7 @@ pub fn del(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Re
 /// replaces only the versions that the read has seen.
 fn dynamo_target(context: &mut CommandContext, key: &Bytes) -> Result<Target, Reply> {
     let mut target = Target::named(context, key)?;
-    target.allows_fallbacks = true;
+    (target.allows_fallbacks, context.session.scope.uses_dynamo) = (true, true);
     Ok(target)
 }
 

@@ -5,8 +5,9 @@
 //!
 //! # Contract
 //! The prefix alone says whether it is safe to retry a request:
-//! - `NOREPLICAS`: too few replicas are available, or the nodes do not yet agree on which of them store the key.
+//! - `UNAVAILABLE`: too few replicas are available, or the nodes do not yet agree on which of them store the key.
 //!   Nothing was changed.
+//! - `NOREPLICAS`, or `CLUSTERDOWN` in the cluster view: the same, but [for every key](with_extent).
 //! - `NOQUORUM`: something was changed, or may still be. No client library retries this error automatically.
 //! - `LOADING`: the node has not found its cluster yet. Nothing was changed.
 //! - `OOM`: there was not enough memory for large values. Nothing was changed.
@@ -16,6 +17,7 @@
 //! A failed read changes nothing, so it never returns `NOQUORUM`. No error contains a line break.
 
 use crate::coordinator::request::oversized::SENT_BYTES_MAX;
+use crate::coordinator::resets::NotReset;
 use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
 use crate::domain::key::KeyTooLong;
 use crate::dynamo::message::operation::Failure;
@@ -25,6 +27,7 @@ use crate::resp::reply::Reply;
 
 const DATA_LOST: &str = "data was lost in slots";
 const NOTHING_CHANGED: &str = "nothing was changed";
+const WAIT_FOR_NODES: &str = "try again when more nodes are up (DYN.MEMBERS shows them)";
 
 /// The error that a node returns until it has found its cluster.
 pub const LOOKING: &str = "LOADING Dynamis is looking for its cluster; nothing was changed; try again";
@@ -35,8 +38,8 @@ pub const STOPPING: &str = "ERR the node is stopping; nothing was changed; use a
 /// Redis's error for a command on a key of the wrong type.
 pub const WRONG_TYPE: &str = "WRONGTYPE Operation against a key holding the wrong kind of value";
 
-const TOO_FEW_TO_WRITE: &str = "NOREPLICAS Not enough good replicas to write.";
-const TOO_FEW_TO_READ: &str = "NOREPLICAS Not enough good replicas to read.";
+const TOO_FEW_TO_WRITE: &str = "UNAVAILABLE Not enough good replicas to write.";
+const TOO_FEW_TO_READ: &str = "UNAVAILABLE Not enough good replicas to read.";
 
 /// The reply to a failed write.
 pub fn reply(failure: Failure) -> Reply {
@@ -84,6 +87,22 @@ pub fn of_all_nodes(outcome: Result<(), NotDone>, noun: &str, participle: &str) 
     }
 }
 
+/// Like [`of_all_nodes`], for a flush or swap.
+pub fn of_reset(outcome: Result<(), NotReset>, noun: &str, participle: &str) -> Reply {
+    match outcome {
+        Ok(()) => Reply::Ok,
+        Err(NotReset::Failed(not_done)) => of_all_nodes(Err(not_done), noun, participle),
+        Err(NotReset::Refused(failure @ Failure::NoReplicas { .. })) => Reply::Error(format!(
+            "{TOO_FEW_TO_WRITE} a {noun} needs every partition, and for one of them {}; {NOTHING_CHANGED}; {WAIT_FOR_NODES}",
+            known(&failure)
+        )),
+        Err(NotReset::Refused(Failure::Busy)) => Reply::Error(format!(
+            "BUSY the {noun} has waited too long for other commands to end; {NOTHING_CHANGED}; try again, or stop a script with SCRIPT KILL"
+        )),
+        Err(NotReset::Refused(failure)) => reply(failure),
+    }
+}
+
 /// The reply to a multi-key command that changed `changed` keys, but failed on another with the error `line`.
 pub fn of_another_key(changed: i64, line: &str) -> Reply {
     Reply::Error(format!(
@@ -98,7 +117,24 @@ pub fn of_half_done(known: &str, line: &str) -> Reply {
 
 /// Whether an error line reports a failure that changed nothing and should clear up without an operator.
 pub fn is_temporary(line: &str) -> bool {
-    (line.starts_with("NOREPLICAS ") && !line.contains(DATA_LOST)) || line.starts_with("BUSY ")
+    (after_too_few(line).is_some() && !line.contains(DATA_LOST)) || line.starts_with("BUSY ")
+}
+
+/// The rest of an error line that reports too few replicas. An executor of release 0.8 always says `NOREPLICAS`.
+fn after_too_few(line: &str) -> Option<&str> {
+    line.strip_prefix("UNAVAILABLE ").or_else(|| line.strip_prefix("NOREPLICAS "))
+}
+
+/// Gives an error about too few replicas its final prefix. Libraries resend a whole pipeline after `NOREPLICAS` or
+/// `CLUSTERDOWN`, which is safe only if the node refuses all keys.
+pub fn with_extent(line: &mut String, is_cluster_view: bool, refuses_all_keys: impl FnOnce() -> bool) {
+    let Some(rest) = after_too_few(line) else { return };
+    let prefix = match (refuses_all_keys(), is_cluster_view) {
+        (false, _) => "UNAVAILABLE",
+        (true, false) => "NOREPLICAS",
+        (true, true) => "CLUSTERDOWN",
+    };
+    *line = format!("{prefix} {rest}");
 }
 
 /// Whether an error line leaves a write in doubt.
@@ -133,7 +169,8 @@ fn prefix(failure: &Failure, too_few: &'static str) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } | Failure::ReadShort { .. } | Failure::DataLost { .. } => too_few,
         Failure::WriteUnsure { .. } | Failure::ForwardLost | Failure::NotHome | Failure::InPart(_) => too_few,
-        Failure::Aborted | Failure::InDoubt | Failure::Interrupted(_) | Failure::ValueUnknown => too_few,
+        Failure::Aborted | Failure::InDoubt | Failure::MissedReset { .. } | Failure::ValueUnknown => too_few,
+        Failure::Unused(never) => match *never {},
         Failure::ClocksDisagree => too_few,
         Failure::TransactionTooLarge | Failure::OutdatedNode(_) | Failure::ScriptStopped => "ERR",
         Failure::ClockSpent | Failure::Storage(_) => "MISCONF",
@@ -155,7 +192,11 @@ fn known(failure: &Failure) -> String {
         Failure::ReadShort { answered, needed } => format!("{answered} of {needed} needed replicas answered in time"),
         Failure::WriteUnsure { acknowledged, needed } => format!("{acknowledged} of {needed} replicas acknowledged"),
         Failure::ForwardLost => "the node this request was forwarded to did not answer".to_owned(),
-        Failure::InPart(cause) | Failure::Interrupted(cause) => known(cause),
+        Failure::InPart(cause) => known(cause),
+        Failure::Unused(never) => match *never {},
+        Failure::MissedReset { .. } => {
+            "this node learned of a flush or swap only while the request was running".to_owned()
+        }
         Failure::ValueUnknown => "too few home nodes of the key responded to know its value".to_owned(),
         Failure::DataLost { slots } => {
             format!("{DATA_LOST} {slots}, and no complete replica remains to restore it")
@@ -168,7 +209,7 @@ fn known(failure: &Failure) -> String {
         Failure::ScriptStopped => "a script in this transaction was killed or exceeded a limit".to_owned(),
         Failure::InDoubt => "too few home nodes confirmed the transaction in time".to_owned(),
         Failure::TransactionTooLarge => format!(
-            "the script or transaction exceeded its memory limit (request_bytes_max in INFO) or wrote more than {} MiB",
+            "the command, script or transaction needs more memory than request_bytes_max in INFO (about three times what it writes), or writes more than {} MiB",
             COMMIT_BYTES_MAX >> 20
         ),
         Failure::RacedOut => "the key changed too often while this command ran".to_owned(),
@@ -211,7 +252,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
         Failure::WriteUnsure { .. } => Some("the write may still take effect"),
         Failure::ForwardLost => Some("the write may or may not have taken effect"),
         Failure::InDoubt => Some("it takes effect completely or not at all"),
-        Failure::Interrupted(_) => Some("it was writing in parts, and some of them may have taken effect"),
+        Failure::MissedReset { has_run: true } => Some("the write may have taken effect before that flush or swap"),
         Failure::InPart(_) => Some("the destination may hold only some of the members"),
         _ => None,
     }
@@ -221,7 +262,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
 fn advice(failure: &Failure) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } | Failure::ValueUnknown => {
-            "try again when more nodes are up (DYN.MEMBERS shows them)"
+            "try again when more nodes are up (DYN.MEMBERS shows them); to work without a majority, use DYN.GET and DYN.SET, or choose BEST-EFFORT yes with DYN.DATABASE"
         }
         Failure::DataLost { .. } => "restore the data if you have a copy, or run DYN.ACCEPTLOSS to continue without it",
         Failure::ReadShort { .. } => "try again, or use a lower R",
@@ -237,12 +278,16 @@ fn advice(failure: &Failure) -> &'static str {
         }
         Failure::Storage(_) => "write through another node, and check this node's disk and log",
         Failure::Damaged => "try again when the other nodes are up, and check this node's disk and log",
-        Failure::InDoubt | Failure::Interrupted(_) => {
+        Failure::Unused(never) => match *never {},
+        Failure::MissedReset { has_run: false } => "try again",
+        Failure::InDoubt | Failure::MissedReset { has_run: true } => {
             "read its keys before repeating it, and check the nodes with DYN.MEMBERS"
         }
         Failure::OutdatedNode(_) => "finish the upgrade first",
         Failure::ScriptStopped => "run the script outside MULTI to see its own error",
-        Failure::TransactionTooLarge => "split the work into several smaller ones",
+        Failure::TransactionTooLarge => {
+            "split the work, send a bulk load without MULTI (transaction=False in redis-py), or raise cache-bytes"
+        }
         Failure::NotHome | Failure::RacedOut | Failure::Aborted => "try again in a moment",
         Failure::Busy => "try again; DYN.EXPLAIN shows who holds a key, and SCRIPT KILL stops a script",
         Failure::InPart(_) => "delete the destination and repeat the command",
@@ -307,7 +352,7 @@ mod tests {
 
     #[test]
     fn noreplicas_and_noquorum_keep_their_wording() {
-        let too_few = "NOREPLICAS Not enough good replicas to write. 1 of 2 needed replicas can be reached; \
+        let too_few = "UNAVAILABLE Not enough good replicas to write. 1 of 2 needed replicas can be reached; \
                        nothing was changed";
         assert!(error_line(reply(TOO_FEW)).starts_with(too_few));
         let unsure = "NOQUORUM 1 of 2 replicas acknowledged; the write may still take effect";
@@ -355,7 +400,31 @@ mod tests {
     #[test]
     fn a_fully_refused_multi_key_write_reports_no_change() {
         let line = error_line(reply_to_many(&[TOO_FEW, TOO_FEW], 0, 2).unwrap());
-        assert!(line.starts_with("NOREPLICAS ") && line.contains(NOTHING_CHANGED), "{line}");
+        assert!(line.starts_with("UNAVAILABLE ") && line.contains(NOTHING_CHANGED), "{line}");
         assert_eq!(reply_to_many(&[], 2, 2), None);
+    }
+
+    #[test]
+    fn a_refusal_invites_a_library_to_resend_only_if_the_node_refuses_all_keys() {
+        let finish = |reply: Reply, is_cluster_view, refuses_all| {
+            let mut line = error_line(reply);
+            with_extent(&mut line, is_cluster_view, || refuses_all);
+            line
+        };
+        let too_few = || reply(Failure::NoReplicas { reachable: 1, needed: 2 });
+        for (is_cluster_view, refuses_all, prefix) in [
+            (false, false, "UNAVAILABLE"),
+            (true, false, "UNAVAILABLE"),
+            (false, true, "NOREPLICAS"),
+            (true, true, "CLUSTERDOWN"),
+        ] {
+            let line = finish(too_few(), is_cluster_view, refuses_all);
+            assert!(line.starts_with(&format!("{prefix} Not enough good replicas to write. 1 of 2")), "{line}");
+            assert!(line.contains("DYN.SET") && line.contains("BEST-EFFORT"), "{line}");
+        }
+        for in_doubt in [reply(Failure::ForwardLost), of_another_key(1, &error_line(too_few()))] {
+            let line = finish(in_doubt, true, true);
+            assert!(line.starts_with("NOQUORUM ") && !line.contains("NOREPLICAS"), "{line}");
+        }
     }
 }

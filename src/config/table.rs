@@ -608,8 +608,8 @@ settings! {
              them replaces them (DYN.GET, then DYN.SET with its context). newest: the write with the later timestamp \
              wins, and the other is lost.";
         best_effort("best-effort"): BestEffort = "auto", "", Range::OneOf(BestEffort::WORDS), by_database,
-            "What a Redis command does when too few home nodes are reachable to answer it correctly. no: it fails \
-             with NOREPLICAS. yes: it treats unreachable keys as absent, and transactions run without isolation. \
+            "What a Redis command does without a majority of its keys' home nodes. no: it is refused. yes: fallback \
+             nodes count, unreachable keys look absent, and transactions run without isolation. \
              auto: yes if R or W is below a majority of N and there are no regions, and otherwise no.";
         reads("reads"): Reads = "quorum", "", Range::OneOf(Reads::WORDS), by_database,
             "How Redis commands read. quorum: from R replicas. leased: any home node answers by itself, but writes take \

@@ -90,9 +90,9 @@ impl CallerState {
         pubsub.publish(published, None, &mut self.marks.lock())
     }
 
-    /// Publishes a message of the connection. A transaction that may still abort keeps it until it has committed.
+    /// Publishes a message of the connection. A transaction keeps it until it has committed.
     pub fn publish_after_commit(&self, pubsub: &Arc<PubSub>, published: Published) -> Received {
-        let Some(open) = self.transaction().filter(|open| open.may_abort) else {
+        let Some(open) = self.transaction() else {
             return self.publish(pubsub, &published);
         };
         let (report, sent) = oneshot::channel();

@@ -1,7 +1,7 @@
 //! Puts back the elements that a blocking pop has removed but not sent to its client.
 //!
-//! Several nodes *hold* the elements, but only one decides. The executor logs them before the commit, and sends them to
-//! the group's acceptors ahead of its proposal. An acceptor thus logs them before its vote, which makes them as durable
+//! Several nodes *hold* the elements, but only one decides. The executor logs them before the commit, and they travel
+//! with each proposal of that commit. An acceptor logs them before its vote, which makes them as durable
 //! as the pop, without an fsync or a round trip. The client's node *owns* the pop. It logs that the pop is *settled* once
 //! it has sent the elements, has put them back, or knows that none were taken. The holders then forget them, and one
 //! that misses that notice [inquires](crate::dynamo::message::pops).
@@ -26,7 +26,8 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::message::pops::{Message, Pop, PopId};
-use crate::dynamo::message::transaction::{GroupHeader, decode, encode};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, decode, encode};
+use crate::peer::handshake::Level;
 use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -50,12 +51,6 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The pause between two rounds of inquiries.
 const INQUIRY_INTERVAL: Duration = Duration::from_millis(300);
-
-/// Elements of this size are fsynced instead of copied. A proposal could overtake a much larger frame.
-const FSYNCED_BYTES_MIN: usize = 64 << 10;
-
-/// A node that holds this many pops takes no copies of further ones. Each client has at most one pop in progress.
-const HELD_MAX: usize = 16_384;
 
 /// The elements that a pop has removed.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -134,7 +129,7 @@ impl Deliveries {
     ) -> Arc<Deliveries> {
         let state = Mutex::new(State { journal: Journal::open(&replica), active: BTreeSet::new() });
         let (process, count, filled, is_stopping, put_back) = Default::default();
-        Arc::new(Deliveries {
+        let deliveries = Arc::new(Deliveries {
             peers,
             replica,
             participant,
@@ -145,7 +140,13 @@ impl Deliveries {
             filled,
             is_stopping,
             put_back,
-        })
+        });
+        let own = Arc::downgrade(&deliveries);
+        let _ = deliveries
+            .participant
+            .pops_of
+            .set(Box::new(move |request| own.upgrade().map_or_else(Vec::new, |own| own.pops_of(request))));
+        deliveries
     }
 
     /// Starts a pop for a client of this node, which runs here unless it has another executor.
@@ -161,7 +162,7 @@ impl Deliveries {
     pub async fn log(&self, id: PopId, group: Option<GroupHeader>, popped: &Popped) {
         let (pop, elements) = (Pop { id, group }, Bytes::from(encode(popped)));
         let is_in_cluster = pop.group.is_some();
-        let sync = pop.other_acceptors().next().is_some() && !self.copy_to_acceptors(&pop, &elements);
+        let sync = self.copy_to_old_acceptors(&pop, &elements);
         let (report, logged) = oneshot::channel();
         self.state.lock().journal.hold(pop, elements, id.origin == self.me(), sync, move || _ = report.send(()));
         self.filled.notify_one();
@@ -171,16 +172,40 @@ impl Deliveries {
         }
     }
 
-    /// Returns false if the acceptors that can vote now would not all get the elements.
-    fn copy_to_acceptors(&self, pop: &Pop, elements: &Bytes) -> bool {
-        let links: Vec<_> =
-            pop.other_acceptors().filter_map(|node| self.link(node)).filter(|link| link.is_up()).collect();
-        let can_copy = elements.len() < FSYNCED_BYTES_MIN && !links.is_empty();
-        if can_copy && !is_broken(Mutation::PopsAreNotCopied) {
-            let body = Message::Hold(pop.clone(), elements.clone()).body();
-            links.iter().for_each(|link| link.tell(frame_body(body.clone())));
+    /// Sends the elements ahead to the acceptors of release 0.8, and returns whether there are any. They may miss the message.
+    fn copy_to_old_acceptors(&self, pop: &Pop, elements: &Bytes) -> bool {
+        let links = pop.other_acceptors().filter_map(|node| self.link(node));
+        let old = Vec::from_iter(links.filter(|link| link.is_up() && !link.supports(Level::V9)));
+        old.iter().for_each(|link| link.tell(frame_body(Message::Hold(pop.clone(), elements.clone()).body())));
+        !old.is_empty()
+    }
+
+    /// The pops that a request may commit, with their elements.
+    fn pops_of(&self, request: &Request) -> Vec<(Pop, Bytes)> {
+        let is_committed: &dyn Fn(GroupId) -> bool = match (request, request.proposed()) {
+            _ if is_broken(Mutation::PopsAreNotCopied) => return Vec::new(),
+            (_, Some((group, _))) => &move |id| id == group,
+            // A second offer does not name its group.
+            (Request::OfferAgain(offer), _) => &|id| id.executor == offer.drafter,
+            _ => return Vec::new(),
+        };
+        let state = self.state.lock();
+        let held = state
+            .journal
+            .held
+            .values()
+            .filter(|held| held.pop.group.as_ref().is_some_and(|group| is_committed(group.id)));
+        held.map(|held| (held.pop.clone(), held.elements.clone())).collect()
+    }
+
+    /// Logs the elements of a pop on which this node is about to vote.
+    pub(super) fn hold_copy(&self, pop: Pop, elements: Bytes) {
+        let (is_own, journal) = (pop.id.origin == self.me(), &mut self.state.lock().journal);
+        // A node with a stalled disk does not vote.
+        if !journal.held.contains_key(&pop.id) && !self.replica.is_stalled() {
+            journal.hold(pop, elements, is_own, false, || {});
+            self.filled.notify_one();
         }
-        can_copy
     }
 
     /// Records that this node does not know whether a pop that it has logged was committed.
@@ -238,12 +263,8 @@ impl Deliveries {
         let State { journal, active } = &mut *state;
         let (node, next) = match message {
             Message::Hold(pop, elements) => {
-                if journal.held.len() < HELD_MAX && !self.replica.is_stalled() {
-                    let is_own = pop.id.origin == self.me();
-                    journal.hold(pop, elements, is_own, false, || {});
-                    self.filled.notify_one();
-                }
-                return;
+                drop(state);
+                return self.hold_copy(pop, elements);
             }
             Message::Forget(id) => {
                 drop(state);

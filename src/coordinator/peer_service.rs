@@ -5,10 +5,11 @@ mod copies;
 use super::ledger::Ticket;
 use super::request::placement::homes;
 use super::request::voted::voter::{self, Trailer};
+use super::transaction::admission::Access;
 use super::transaction::calls::{frame_body, spawn_work};
 use super::transaction::participant::logged_drafts::vote_in;
-use super::{Caller, Coordinator};
-use crate::domain::causality::NodeId;
+use super::{Caller, Coordinator, holds};
+use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::Token;
 use crate::dynamo::message::control::{Control, Refusal};
 use crate::dynamo::message::data::read_requests;
@@ -17,6 +18,7 @@ use crate::dynamo::message::exchange::ExchangeRequest;
 use crate::dynamo::message::failover::{self, take_trailer};
 use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest, counts_body};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::pops::Pop;
 use crate::dynamo::message::probe::Probe;
 use crate::dynamo::message::publish::{Published, Survey, surveyed_body};
 use crate::dynamo::message::rebuild::RebuildRequest;
@@ -115,36 +117,46 @@ fn not_yet(body: &Bytes, answer: Responder) {
         Ok(Control::Time) => return answer.send(Control::TimeIs(wall_ms(), None).encode()),
         _ => {}
     }
-    let (Some(&DATA), Some(question)) = (body.first(), body.get(1)) else { return };
-    let mut rest = body.slice(2..);
+    let [DATA, kind, ..] = body[..] else { return };
+    let (Some(kind), mut rest) = (RequestKind::from_byte(kind), body.slice(2..)) else { return };
+    if kind != RequestKind::ForwardLockedAt || take_trailer::<u64>(&mut rest).is_ok() {
+        decline(kind, &rest, answer);
+    }
+}
+
+/// Responds that a request without its trailer has not been started.
+fn decline(kind: RequestKind, rest: &Bytes, answer: Responder) {
     let refusals = |count| data::responses_body(&vec![data::Response::Refused(data::Refusal::Rebuilding); count]);
-    match RequestKind::from_byte(*question) {
-        Some(
-            RequestKind::Replicate
-            | RequestKind::Put
-            | RequestKind::PutLocked
-            | RequestKind::ReadOnly
-            | RequestKind::SharedRead,
-        ) => {
-            if let Ok(requests) = read_requests(&rest) {
+    match kind {
+        RequestKind::Replicate
+        | RequestKind::Put
+        | RequestKind::PutLocked
+        | RequestKind::ReadOnly
+        | RequestKind::SharedRead
+        | RequestKind::SloppyPut
+        | RequestKind::SloppyRead => {
+            if let Ok(requests) = read_requests(rest) {
                 answer.send(refusals(requests.len()));
             }
         }
-        Some(RequestKind::Draft) => {
-            let count = read_requests(&rest).map_or(0, |requests| voter::keys(&requests).count());
+        RequestKind::Draft => {
+            let count = read_requests(rest).map_or(0, |requests| voter::keys(&requests).count());
             answer.send(refusals(count));
         }
-        Some(RequestKind::ForwardLockedAt) if take_trailer::<u64>(&mut rest).is_err() => {}
-        Some(RequestKind::Forward | RequestKind::ForwardLocked | RequestKind::ForwardLockedAt) => {
-            if let Ok(operations) = forward::read_request(&rest) {
+        RequestKind::Forward
+        | RequestKind::ForwardLocked
+        | RequestKind::ForwardLockedAt
+        | RequestKind::LeasedRead
+        | RequestKind::SharedForward => {
+            if let Ok(operations) = forward::read_request(rest) {
                 let refused = vec![Outcome::Failed(Failure::NotHome); operations.len()];
                 answer.send(forward::answer_body(&refused));
             }
         }
         // These requests have no response that declines them.
-        Some(RequestKind::Exchange | RequestKind::Durable | RequestKind::Publish | RequestKind::Subscriptions) => {}
-        Some(RequestKind::Pop | RequestKind::Detour | RequestKind::EarlyOutcomes) | None => {}
-        Some(_) => answer.send(Vec::new()),
+        RequestKind::Exchange | RequestKind::Durable | RequestKind::Publish | RequestKind::Subscriptions => {}
+        RequestKind::Pop | RequestKind::Detour | RequestKind::EarlyOutcomes => {}
+        _ => answer.send(Vec::new()),
     }
 }
 
@@ -179,6 +191,7 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
     let (kind, ticket, trailer) = match kind {
         Kind::ForwardLockedAt => (Kind::ForwardLocked, None, Trailer::default()),
         Kind::TaggedForward => (Kind::Forward, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
+        Kind::SharedForward => (kind, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
         Kind::TaggedExecute => (Kind::Execute, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
         Kind::RecordedDraft => (Kind::Draft, None, Trailer { records: take_trailer(&mut body)?, ..Trailer::default() }),
         Kind::RenewingDraft => (Kind::Draft, None, take_trailer(&mut body)?),
@@ -188,14 +201,39 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         }
         kind => (kind, None, Trailer::default()),
     };
-    if let Kind::Put | Kind::Draft | Kind::PutLocked | Kind::Forward | Kind::ForwardLocked | Kind::Transaction = kind {
+    let writes = matches!(
+        kind,
+        Kind::Put
+            | Kind::SloppyPut
+            | Kind::Draft
+            | Kind::PutLocked
+            | Kind::Forward
+            | Kind::ForwardLocked
+            | Kind::SharedForward
+    );
+    let reads = matches!(
+        kind,
+        Kind::ReadOnly
+            | Kind::SloppyRead
+            | Kind::SharedRead
+            | Kind::LeasedRead
+            | Kind::Count
+            | Kind::Keys
+            | Kind::SparseKeys
+    );
+    if (writes || reads || kind == Kind::Execute) && node.may_miss_reset(from.tag()) {
+        decline(kind, &body, answer);
+        return Ok(());
+    }
+    if writes || matches!(kind, Kind::Transaction | Kind::TransactionWithPops) {
         node.write_gate.note_writer(from.tag());
     }
     match kind {
         Kind::Draft => voter::serve(node, from.tag(), read_requests(&body)?, trailer, answer),
         Kind::Failover => serve_failover(node, from, read(&body)?, answer),
-        Kind::Put | Kind::ReadOnly => {
-            replicate_when_unlocked(node, from.tag(), read_requests(&body)?, kind == Kind::ReadOnly, answer)
+        Kind::Put | Kind::ReadOnly | Kind::SloppyPut | Kind::SloppyRead => {
+            let access = Access { only_reads: reads, may_overtake: matches!(kind, Kind::SloppyPut | Kind::SloppyRead) };
+            replicate_when_unlocked(node, from.tag(), read_requests(&body)?, access, answer)
         }
         Kind::Replicate | Kind::PutLocked => replicate(&node, read_requests(&body)?, kind == Kind::PutLocked, answer),
         Kind::Forward | Kind::ForwardLocked => {
@@ -209,11 +247,11 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         Kind::ReadLease => answer.send(node.participant.read_leases.serve(from.tag(), read(&body)?)),
         Kind::SharedRead => read_without_waiting(&node, from.tag(), read_requests(&body)?, answer),
         Kind::SharedForward => {
-            node.write_gate.note_writer(from.tag());
-            let ticket = Ticket::take(from.tag(), &mut body)?;
+            let ticket = ticket.ok_or(Damaged::Malformed("ticket"))?;
             run_shared(node, forward::read_request(&body)?, ticket, answer)
         }
-        Kind::Transaction => serve_transaction(node, body, answer),
+        Kind::Transaction | Kind::TransactionWithPops => serve_transaction(node, from.tag(), (kind, body), answer),
+        Kind::Hold => answer.send(encode(&holds::serve(&node.participant, read(&body)?, false))),
         Kind::Execute => node.routing.serve(body, ticket, answer),
         Kind::Probe => answer.send(node.first_homes.probed(from, &Probe::read(&body)?).body()),
         // This runs on the link's task, so that messages keep the order in which they were sent.
@@ -293,17 +331,34 @@ async fn serve_slow(
 
 /// Serves an encoded transaction request, and reports progress to the caller until the response is ready. A small one
 /// starts before this returns, and so before the link's next frame.
-fn serve_transaction(coordinator: Arc<Coordinator>, body: Bytes, mut responder: Responder) {
+fn serve_transaction(
+    coordinator: Arc<Coordinator>,
+    from: NodeTag,
+    (kind, body): (RequestKind, Bytes),
+    mut responder: Responder,
+) {
     let if_large = offload::is_large(0, body.len()).then(|| coordinator.replica.clone());
     let (respond, mut responded) = oneshot::channel::<Response>();
     let start = move || {
-        let Some(request) = decode(&body) else {
+        let decoded: Option<(Vec<(Pop, Bytes)>, Request)> = match kind {
+            RequestKind::TransactionWithPops => decode(&body),
+            _ => decode(&body).map(|request| (Vec::new(), request)),
+        };
+        let Some((pops, request)) = decoded else {
             return tracing::warn!(
                 "ignored an unreadable step of a transaction; check whether a node runs another release"
             );
         };
         drop(body);
         let respond = move |response| drop(respond.send(response));
+        if request.advances_command() && coordinator.may_miss_reset(from) {
+            return respond(Response::Refused);
+        }
+        if request.proposed().is_some_and(|(_, writes)| writes.len() > 1) {
+            coordinator.participant.barriers.commits.note_work_of(from);
+        }
+        // The elements precede the vote in the log, which makes them as durable as their pop.
+        pops.into_iter().for_each(|(pop, elements)| coordinator.deliveries.hold_copy(pop, elements));
         match request {
             Request::Run(id, step) => spawn_work(async move { respond(coordinator.run_step(id, step).await) }),
             Request::Offer(ref draft, true) if !draft.records.is_empty() && !draft.bases.is_empty() => {
@@ -353,6 +408,7 @@ fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Reque
         failover::Request::Reoffer(offer) => {
             serve_failover(node, from, failover::Request::ReofferUntil(offer, u64::MAX), answer)
         }
+        failover::Request::ReofferUntil(..) if node.may_miss_reset(from.tag()) => answer.send(Vec::new()),
         failover::Request::ReofferUntil(offer, cutoff_ms) => {
             node.write_gate.note_writer(from.tag());
             let offer = SecondOffers { drafter: from.tag(), offers: vec![*offer], reads: Vec::new(), cutoff_ms };

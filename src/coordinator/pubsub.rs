@@ -7,7 +7,7 @@
 //! - A subscription is in force on all nodes once it has been [announced](PubSub::announce). A node that does not confirm
 //!   it within `request-timeout-ms` counts as unreachable, and may skip the subscriber until it responds again.
 //! - Delivery is at most once, as in Redis. A node that is unreachable, or whose link is full, misses the message.
-//!   Nothing is stored for later, and nothing is delivered twice.
+//!   It is [told](missed) so later. No message is stored, and none is delivered twice.
 //! - After [`PubSub::delivered`], the messages of other nodes cannot overtake the caller's. That waits for at most half of
 //!   `request-timeout-ms`. With [relays](PubSub::relay_for), the same [within a region](PubSub::within_region)
 //!   needs no other region.
@@ -15,6 +15,7 @@
 //!   never waits for a response.
 
 pub mod held;
+mod missed;
 
 use super::peers::Peers;
 use super::transaction::scope::has_local_database;
@@ -22,7 +23,7 @@ use crate::domain::causality::NodeId;
 use crate::domain::key::slot;
 use crate::dynamo::audience::{Announcer, Audience, Contact};
 use crate::dynamo::census::Census;
-use crate::dynamo::message::audience::{Channels, Count, Counted, EVENTS, Request};
+use crate::dynamo::message::audience::{Channels, Count, Counted, EVENTS, Miss, Request};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::put_trailer;
 use crate::dynamo::message::publish::{MessageId, Published, Sender, Subscribed, Survey, read_surveyed};
@@ -61,6 +62,9 @@ pub trait Subscribers: Send + Sync {
     fn survey(&self, survey: &Survey) -> Subscribed;
     /// The channels that have subscribers here.
     fn channels(&self) -> Channels;
+
+    /// Disconnects the subscribers that would have received these messages.
+    fn disconnect(&self, miss: &Miss);
 }
 
 /// The number of subscribers that have received a message.
@@ -89,12 +93,15 @@ pub struct PubSub {
     /// Notified when a message is no longer unconfirmed.
     responded: Notify,
     recorded: Mutex<Delivered>,
+    missed: Mutex<BTreeMap<NodeId, missed::Misses>>,
+    /// Notified when `missed` has grown.
+    has_missed: Notify,
 }
 
 impl PubSub {
     pub(super) fn new(peers: Peers) -> Arc<PubSub> {
         let (subscribers, audience, announcer, subscribed, confirmed) = Default::default();
-        let (unconfirmed, responded, recorded) = Default::default();
+        let (unconfirmed, responded, recorded, missed, has_missed) = Default::default();
         Arc::new(PubSub {
             peers,
             subscribers,
@@ -105,6 +112,8 @@ impl PubSub {
             unconfirmed,
             responded,
             recorded,
+            missed,
+            has_missed,
         })
     }
 
@@ -138,16 +147,24 @@ impl PubSub {
     ) -> Received {
         let (here, view, slot) = (self.publish_here(published, copy), self.peers.glance(), slot(&published.channel));
         let mut counts = Vec::new();
-        for node in view.nodes.iter().filter(|node| node.is_reachable()) {
+        for node in &view.nodes {
             let Some(link) = &node.link else { continue };
+            if !node.is_reachable() {
+                self.note_missed(node.id, published, Instant::now());
+                continue;
+            }
             if !self.audience.lock().may_want(node.id, contact(node), slot, &published.channel) {
                 continue;
             }
             let ((sender, count), pubsub, id) = (oneshot::channel(), self.clone(), node.id);
-            let number = self.unconfirmed.lock().send(id, Instant::now() + self.patience());
+            let (sent, header) = (Instant::now(), Published { message: Bytes::new(), ..published.clone() });
+            let number = self.unconfirmed.lock().send(id, sent + self.patience());
             marks.insert(id, number);
             let done = move |response: Result<Bytes, CallError>| {
                 pubsub.confirm(id, number);
+                if response.is_err() {
+                    pubsub.note_missed(id, &header, sent);
+                }
                 let count = response.ok().and_then(|count| count.as_ref().try_into().ok()).map(u64::from_le_bytes);
                 if count == Some(0) {
                     pubsub.audience.lock().wasted(id);
@@ -246,10 +263,16 @@ impl PubSub {
     }
 
     /// Serves another node's request about channels.
-    pub(super) fn serve(&self, from: NodeId, request: Request, answer: Responder) {
+    pub(super) fn serve(self: &Arc<Self>, from: NodeId, request: Request, answer: Responder) {
         let response = match request {
             Request::Relay(to, published, copy) => return self.serve_relay(to, (&published, copy), answer),
             Request::Barrier => Vec::new(),
+            Request::Missed(misses) => {
+                if let Some(subscribers) = self.subscribers.get() {
+                    misses.iter().for_each(|miss| subscribers.disconnect(miss));
+                }
+                Vec::new()
+            }
             // Announcements can reach only the nodes in the view, so any other node has to keep sending all messages.
             Request::List if self.peers.glance().index_of(&from).is_none() => Vec::new(),
             Request::List => {
@@ -434,12 +457,16 @@ impl PubSub {
     }
 
     /// Passes another node's message on. An empty response says that it was not sent.
-    fn serve_relay(&self, to: NodeId, message: Outgoing<'_>, answer: Responder) {
+    fn serve_relay(self: &Arc<Self>, to: NodeId, message: Outgoing<'_>, answer: Responder) {
+        let (pubsub, published, sent) = (self.clone(), message.0.clone(), Instant::now());
         let respond = move |response: Result<Bytes, CallError>| match response {
             Ok(count) => answer.send(count.to_vec()),
             Err(CallError::NotSent) => answer.send(Vec::new()),
             // The message may have arrived, so the sender must not repeat it.
-            Err(CallError::Lost | CallError::Late) => answer.send(0u64.to_le_bytes().to_vec()),
+            Err(CallError::Lost | CallError::Late) => {
+                pubsub.note_missed(to, &published, sent);
+                answer.send(0u64.to_le_bytes().to_vec())
+            }
         };
         self.send_to(to, message, Box::new(respond));
     }

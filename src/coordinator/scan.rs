@@ -5,19 +5,20 @@
 //!   covered. The first step estimates from the local key density how many partitions it needs, so an empty database is
 //!   scanned in one step. After a step that finds little, the next queries twice as many partitions; after pages that
 //!   end early, it queries fewer.
-//! - A key on which the replicas disagree is read at R before it is returned. That read does not wait for the locks of
-//!   the scan's own transaction.
+//! - A key on which the replicas disagree is read at R before it is returned.
+//! - A scan in a transaction sees that transaction's writes and flushes.
 //! - In a step, home nodes skip the slots in which they have no key, so other databases and deleted keys cost little.
 //! - A step is bounded: its pages limit its keys and bytes, and `request-timeout-ms` limits the listing and,
 //!   separately, the reads.
 
 pub mod count;
+mod isolation;
 pub(super) mod local_keys;
 
 use super::caller::CallerState;
 use super::request::placement::{among_voters, candidates_in, read_quorum, readable, typical_us, with_r};
-use super::request::read_budget::ReadBudget;
 use super::snapshot::{Snapshot, flush_digest};
+use super::transaction::flush_record;
 use super::transaction::open::Open;
 use super::{Caller, Coordinator};
 use crate::domain::causality::Hlc;
@@ -33,7 +34,6 @@ use crate::dynamo::scan::range_quorum::{RangeQuorum, RangeRequest};
 use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges, joined};
 use crate::membership::view::View;
 use crate::runtime::env::{boxed, random_u64};
-use crate::runtime::memory_budget::policy::Lane;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ impl Scan {
         Scan { at: Some(position), ..self }
     }
 
-    /// Makes [`Scan::list`] read a snapshot, if one is given.
+    /// Makes the scan read a snapshot, if one is given.
     pub fn in_snapshot(self, snapshot: Option<Arc<Snapshot>>) -> Scan {
         Scan { snapshot, ..self }
     }
@@ -125,8 +125,30 @@ impl Scan {
 
     /// Advances by about `keys_max` keys. After an error, the scan keeps its position and continues in small steps.
     pub async fn step(&mut self, keys_max: usize) -> Result<ScanResult, Failure> {
-        let (before, merged) = (self.at.clone(), self.advance(keys_max, true).await?);
-        self.resolve(merged).await.inspect_err(|_| (self.at, self.window) = (before, Some(1)))
+        let Some(before) = self.at.clone() else { return Ok(ScanResult::default()) };
+        let merged = if self.is_flushed() {
+            self.at = None;
+            Merged { until: None, keys: Vec::new(), looked: 0 }
+        } else {
+            self.advance(keys_max, self.snapshot.is_none()).await?
+        };
+        self.resolve(merged, &before).await.inspect_err(|_| (self.at, self.window) = (Some(before), Some(1)))
+    }
+
+    /// Whether the scan's transaction has flushed its database.
+    fn is_flushed(&self) -> bool {
+        self.transaction.as_ref().is_some_and(|open| open.flushed() >> self.database & 1 == 1)
+    }
+
+    /// The keys within the scan's slots that its transaction may have written.
+    async fn own_keys(&self) -> BTreeSet<StorageKey> {
+        let Some(open) = &self.transaction else { return BTreeSet::new() };
+        let is_covered = |key: &StorageKey| {
+            key.database() == self.database
+                && self.cover.runs().iter().any(|run| (run.first..=run.last).contains(&key.token().slot()))
+                && !(self.is_flushed() && flush_record::is_record(key))
+        };
+        open.written_keys().await.into_iter().filter(is_covered).collect()
     }
 
     /// As [`Scan::step`], but does not read the keys on which the replicas disagree. It skips no slots, so that a
@@ -184,49 +206,64 @@ impl Scan {
         Ok(merged)
     }
 
-    /// Reads the keys on which the copies do not agree.
-    async fn resolve(&self, merged: Merged) -> Result<ScanResult, Failure> {
-        let (_epoch, looked) = (self.coordinator.replica.in_flight.enter(), merged.looked);
-        let mut keys = Vec::with_capacity(merged.keys.len());
-        let mut unsure = Vec::new();
-        for (key, found) in merged.keys {
-            if found == Found::Unsure {
-                unsure.push((keys.len(), key.clone()));
-            }
-            keys.push(Some(key));
+    /// Completes a step that began at `from`: reads the keys on which the copies do not agree, and those of the scan's transaction.
+    async fn resolve(&self, merged: Merged, from: &Position) -> Result<ScanResult, Failure> {
+        let _epoch = self.coordinator.replica.in_flight.enter();
+        let mut own = self.own_keys().await;
+        own.retain(|key| {
+            from.as_bytes() <= key.as_bytes()
+                && self.at.as_ref().is_none_or(|until| key.as_bytes() < &until.as_bytes()[..])
+        });
+        let (mut keys, mut unsure) = (Vec::with_capacity(merged.keys.len()), Vec::new());
+        for (key, found) in merged.keys.into_iter().filter(|(key, _)| !own.contains(key)) {
+            if found == Found::Unsure { unsure.push(key) } else { keys.push(key) }
         }
-        let read_budget = ReadBudget::new(self.coordinator.memory.holder(Lane::Client));
-        let locked: BTreeSet<Token> = match self.transaction.as_ref().filter(|_| !unsure.is_empty()) {
-            Some(open) => open.written_keys().await.iter().map(StorageKey::token).collect(),
-            None => BTreeSet::new(),
-        };
-        unsure.sort_by_key(|(_, key)| locked.contains(&key.token()));
-        while let Some((_, last)) = unsure.last() {
-            let holds_locks = locked.contains(&last.token());
-            let alike =
-                unsure.iter().rev().take(READS_MAX).take_while(|(_, key)| locked.contains(&key.token()) == holds_locks);
-            let read = unsure.split_off(unsure.len() - alike.count());
-            let operation =
-                |key: &StorageKey| Operation { r: self.r, ..Operation::new(key.clone(), OperationKind::Probe) };
-            let operations = read.iter().map(|(_, key)| operation(key)).collect();
-            let caller = Caller { read_budget: Some(&read_budget), holds_locks, ..Caller::default() };
-            let (outcomes, _) = self.coordinator.run_part(operations, caller).await;
-            let (now_ms, asked, left) = (self.coordinator.now_ms(), read.len(), unsure.len());
-            for ((place, key), outcome) in read.into_iter().zip(outcomes) {
+        if !unsure.is_empty() || !own.is_empty() {
+            keys.extend(self.live_among(unsure, None).await?);
+            let within = self.transaction.clone().map(CallerState::within);
+            keys.extend(self.live_among(own.into_iter().collect(), within.as_ref()).await?);
+            keys.sort();
+        }
+        Ok(ScanResult { keys, looked: merged.looked })
+    }
+
+    /// Reads keys, in the transaction of `state` if that is given, and returns those that exist.
+    async fn live_among(
+        &self,
+        mut unread: Vec<StorageKey>,
+        state: Option<&CallerState>,
+    ) -> Result<Vec<StorageKey>, Failure> {
+        let (read_budget, mut live) = (self.coordinator.read_budget(), Vec::new());
+        while !unread.is_empty() {
+            let read = unread.split_off(unread.len().saturating_sub(READS_MAX));
+            let probe = |key: &StorageKey| Operation { r: self.r, ..Operation::new(key.clone(), OperationKind::Probe) };
+            let (probes, caller) = (
+                read.iter().map(probe).collect(),
+                Caller { state, read_budget: Some(&read_budget), ..Caller::default() },
+            );
+            let outcomes = match (&self.snapshot, state) {
+                (Some(snapshot), None) => snapshot.read(probes, &read_budget).await,
+                _ => self.coordinator.run_part(probes, caller).await.0,
+            };
+            let (now_ms, asked, mut deferred) = (self.coordinator.now_ms(), read.len(), 0);
+            for (key, outcome) in read.into_iter().zip(outcomes) {
                 match outcome {
-                    Outcome::GotMetadata(head) if head.shown(now_ms).is_some() => {}
-                    Outcome::GotMetadata(_) => keys[place] = None,
-                    Outcome::Deferred => unsure.push((place, key)),
+                    Outcome::GotMetadata(head) => live.extend(head.shown(now_ms).map(|_| key)),
+                    Outcome::Got(object) => live.extend(object.shown(now_ms).map(|_| key)),
+                    Outcome::Failed(Failure::MissedReset { .. }) => unread.push(key),
+                    Outcome::Deferred => {
+                        deferred += 1;
+                        unread.push(key);
+                    }
                     Outcome::Failed(failure) => return Err(failure),
                     _ => return Err(Failure::ForwardLost),
                 }
             }
-            let left_out = unsure.len() - left;
-            if left_out > 0 && !read_budget.widen(left_out < asked).await {
+            if deferred > 0 && !read_budget.widen(deferred < asked).await {
                 return Err(Failure::NoMemory);
             }
         }
-        Ok(ScanResult { keys: keys.into_iter().flatten().collect(), looked })
+        Ok(live)
     }
 
     /// Fails if data was lost in one of these ranges, and no operator has accepted that yet.
@@ -270,6 +307,7 @@ impl Scan {
     fn over(&self, cover: SlotRanges, from: u64) -> Scan {
         Scan {
             transaction: self.transaction.clone(),
+            snapshot: self.snapshot.clone(),
             ..Scan::new(&self.coordinator, self.database, self.r, cover, from)
         }
     }
@@ -292,6 +330,7 @@ impl Scan {
     {
         let deadline = Instant::now() + self.coordinator.request_timeout();
         let policy = among_voters(view, with_r(view.policy(self.database), self.r));
+        let policy = self.coordinator.membership().for_redis(view, self.database, policy);
         let (mut survey, asks_all) = (RangeQuorum::default(), self.coordinator.stability.status().in_round);
         for partition_range in partition_ranges {
             let (mut get, mut asks) = start(view, self.database, policy, partition_range)?;
@@ -337,7 +376,7 @@ fn slots(question: &RangeRequest, partition_ranges: &[PartitionRange]) -> Vec<Sl
 }
 
 fn start(view: &View, database: u8, policy: Policy, range: &PartitionRange) -> Result<(Get, Asks), Failure> {
-    let mut candidates = readable(view, candidates_in(view, (range.partition, database), policy.n, &[]));
+    let mut candidates = readable(view, candidates_in(view, (range.partition, database), policy, &[]));
     if !candidates.iter().any(|candidate| candidate.home && candidate.reachable) {
         return Err(Failure::NoReplicas { reachable: 0, needed: policy.r });
     }

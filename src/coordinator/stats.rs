@@ -48,8 +48,6 @@ pub struct CoordinatorStats {
     pub hedged_reads: AtomicU64,
     /// Transactions that committed.
     pub transactions: StripedCounter,
-    /// Transactions that wrote directly to the store.
-    pub transactions_in_place: AtomicU64,
     /// Batches of transactions that changed nothing, and needed no locks.
     pub unlocked_batches: StripedCounter,
     /// Transactions whose written keys had different home nodes.

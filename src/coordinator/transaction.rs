@@ -13,16 +13,16 @@
 //!
 //! # Contract
 //! - No other command changes a locked key, or reads part of a commit. Scans, flushes and background work take no
-//!   locks.
+//!   locks, but `KEYS`, `DBSIZE` and flushes [hold](super::holds) transactions back.
 //! - A transaction's messages are [published](crate::dynamo::message_order) before its locks are released.
 //! - A transaction that is dropped discards its workspace.
-//! - A transaction is isolated or refused, apart from the downgrades that [`mode`](mod@mode) lists. Each of those is
-//!   counted.
+//! - A transaction commits whole or not at all. It is isolated or refused, apart from the cases that [`mode`](mod@mode) lists.
 
 pub mod mode;
 pub(super) mod scope;
 pub mod locks;
 pub mod footprint;
+pub mod flush_record;
 pub mod participant;
 pub(super) mod calls;
 mod voting;
@@ -30,20 +30,22 @@ mod distribution;
 mod recovery;
 pub(super) mod executor;
 pub mod routing;
-mod admission;
+pub(super) mod admission;
 mod drafts;
 mod unlocked;
 pub mod open;
 
+use super::barrier::Guard;
 use super::caller::CallerState;
 use super::deliveries::Popped;
 use super::interest::writes::TransactionWrites;
 use super::ledger::{Ticket, record};
 use super::peers::RETRY_PAUSE;
 use super::pubsub::held::Held;
-use super::request::placement::voter_count;
+use super::request::placement::{hears_a_peer, voter_count};
 use super::request::waits::Times;
 use super::{Caller, Coordinator};
+use crate::coordinator::transaction::scope::has_regional_voters;
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::policy::Policy;
 use crate::dynamo::ledger::REPLY_BYTES_MAX;
@@ -53,7 +55,9 @@ use crate::dynamo::message::transaction::{GroupHeader, Record, encode};
 use crate::dynamo::transaction::homes::majority;
 use crate::dynamo::transaction::lock_round::{NotLocked, too_few};
 use crate::dynamo::transaction::queue::Sharing;
+use crate::membership::resets::ResetDigest;
 use crate::membership::view::{Node, View};
+use crate::peer::handshake::Level;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::Holder;
 use crate::runtime::memory_budget::policy::Lane;
@@ -87,6 +91,10 @@ pub struct Transaction {
     records: Vec<Record>,
     /// Whether [`Transaction::commit`] has released the locks and the memory.
     is_released: bool,
+    /// Makes a flush or swap wait for the transaction.
+    guard: Option<Guard>,
+    /// The flushes and swaps that this node knew when the transaction was requested.
+    known_resets: ResetDigest,
 }
 
 impl Transaction {
@@ -94,12 +102,17 @@ impl Transaction {
     fn new(coordinator: &Arc<Coordinator>, caller: &Arc<CallerState>, open: Open) -> Transaction {
         let (coordinator, caller, open) = (coordinator.clone(), caller.clone(), Arc::new(open));
         caller.set_transaction(Some(open.clone()));
-        Transaction { coordinator, caller, open, records: Vec::new(), is_released: false }
+        let known_resets = coordinator.membership().resets.digest();
+        Transaction { coordinator, caller, open, records: Vec::new(), is_released: false, guard: None, known_resets }
     }
 
     /// Whether the transaction is in a group, in which case its writes are not visible before its [`Commit`] is done.
     pub fn is_in_group(&self) -> bool {
         !self.open.is_alone()
+    }
+
+    fn has_missed_reset(&self) -> bool {
+        self.coordinator.membership().resets.digest() != self.known_resets
     }
 
     /// Whether other transactions of its group are waiting for it.
@@ -129,17 +142,11 @@ impl Transaction {
         let State::Unlocked(unlocked) = std::mem::replace(&mut *self.open.state.lock().await, State::Ended) else {
             unreachable!("a transaction with locks is committed")
         };
-        let is_valid =
-            !self.open.must_stop() && unlocked.confirm(&self.coordinator.participant, self.open.now_ms).await;
+        let is_valid = !self.open.must_stop()
+            && unlocked.confirm(&self.coordinator.participant, self.open.now_ms).await
+            && !self.has_missed_reset();
         self.coordinator.stats.unlocked_batches.add(is_valid.into());
         is_valid
-    }
-
-    /// Commits the writes so far and continues in place, for a command that uses the store directly.
-    pub async fn continue_in_place(&self) -> Result<(), Failure> {
-        let replicas = self.open.continue_in_place(&self.coordinator, &mut *self.open.state.lock().await).await?;
-        replicas.into_iter().for_each(|count| self.caller.acks.note_ended(count));
-        Ok(())
     }
 
     /// Whether another node has forwarded the transaction, and may ask for its replies.
@@ -170,6 +177,15 @@ impl Transaction {
             (self.coordinator.clone(), self.caller.clone(), self.open.state.lock().await);
         offload::begin_if(state.is_large()).await;
         self.open.validate(&mut state).await;
+        if self.open.hold.get().is_none() && self.has_missed_reset() {
+            // The origin of a forwarded transaction runs it again.
+            self.open.fail(if self.is_forwarded() {
+                Failure::Aborted
+            } else {
+                Failure::MissedReset { has_run: false }
+            });
+        }
+        self.open.secure(&coordinator, &mut state).await;
         self.open.footprint.update(|usage| usage.is_committing = true);
         self.open.charge_memory().await;
         let memory = self.open.footprint.close();
@@ -195,8 +211,14 @@ impl Transaction {
         self.open.messages.lock().clear();
         let mut writes = TransactionWrites::take(&coordinator.interests, &self.open, &caller).filter(|_| !is_visible);
         self.is_released = true;
-        let ticket = self.open.ticket.clone();
+        let commit = match self.open.hold.get() {
+            Some(hold) => coordinator.end_reset_after(commit, hold.clone(), self.open.flushed()),
+            None => commit,
+        };
+        // A single node has nothing left to do that a flush would have to wait for.
+        let (ticket, guard) = (self.open.ticket.clone(), self.guard.take().filter(|_| !is_visible));
         let commit: Commit = Box::pin(async move {
+            let _guard = guard;
             let replicas = commit.await.inspect_err(|failure| {
                 ticket.filter(|_| *failure == Failure::InDoubt).inspect(|ticket| ticket.set_in_doubt());
                 coordinator.stats.transactions_aborted.fetch_add(is_counted.into(), Relaxed);
@@ -230,8 +252,7 @@ impl Drop for Transaction {
         if self.is_released {
             return;
         }
-        // The transaction may have written in place.
-        drop(TransactionWrites::take(&self.coordinator.interests, &self.open, &self.caller));
+        self.open.hold.get().inspect(|hold| hold.release());
         // A script's thread may outlive the transaction, and must not keep its locks.
         self.open.fail(Failure::Aborted);
         match self.open.state.try_lock() {
@@ -250,8 +271,25 @@ impl Coordinator {
     pub async fn begin(
         self: &Arc<Self>,
         caller: &Arc<CallerState>,
+        options: TransactionOptions,
+    ) -> Result<Option<Transaction>, Failure> {
+        let (hold, guard) = match options.resets {
+            0 => (None, Some(self.participant.barriers.commands.guard().await)),
+            databases => (Some(Box::pin(self.hold_for_reset(databases)).await?), None),
+        };
+        let Some(mut transaction) = self.begin_admitted(caller, options).await? else { return Ok(None) };
+        transaction.guard = guard;
+        hold.into_iter().for_each(|hold| _ = transaction.open.hold.set(hold));
+        Ok(Some(transaction))
+    }
+
+    /// Like [`Coordinator::begin`], for a caller that has passed the barrier for commands.
+    async fn begin_admitted(
+        self: &Arc<Self>,
+        caller: &Arc<CallerState>,
         mut options: TransactionOptions,
     ) -> Result<Option<Transaction>, Failure> {
+        let known_resets = self.membership().resets.digest();
         let kind = options.kind;
         options.writes_stream |=
             kind == TransactionKind::CommandsWithScript && caller.has_found_stream.swap(false, Relaxed);
@@ -267,16 +305,16 @@ impl Coordinator {
         }
         let footprint = Footprint::new(options.holder.clone());
         let usage = footprint.update(|usage| usage.bookkeeping = lock_bytes(&options.keys));
-        if kind.needs_workspace() && !usage.fits(footprint.limit()) {
+        if kind.has_memory_limit() && !usage.fits(footprint.limit()) {
             return Err(Failure::TransactionTooLarge);
         }
         let borrows = (kind.has_script() && named > MANY_KEYS) || named - options.keys.len() >= MANY_REPEATS;
         let ticket = caller.ticket();
         let state = match self.lock_alone(&options).await? {
-            Some(alone) => Some((State::Alone(alone), Mode::Isolated)),
+            Some(alone) => Some(State::Alone(alone)),
             None => Box::pin(join_group(self, options, ticket.as_deref())).await?,
         };
-        let Some((mut state, mode)) = state else { return Ok(None) };
+        let Some(mut state) = state else { return Ok(None) };
         if let State::Member(turn, _) = &mut state {
             caller.needs_locks.store(turn.group().is_confined, Relaxed);
             if borrows {
@@ -285,19 +323,20 @@ impl Coordinator {
             }
         }
         let open = Open::new(kind, self.now_ms(), state, footprint, named, ticket, &self.replica);
-        let transaction = Transaction::new(self, caller, open);
-        if mode == Mode::InPlace {
-            Box::pin(transaction.continue_in_place()).await?;
-        }
+        let mut transaction = Transaction::new(self, caller, open);
+        transaction.known_resets = known_resets;
         Ok(Some(transaction))
     }
 
     /// Starts a transaction in a cluster that is expected to change nothing. It supports only [`Open::try_run`].
     pub fn begin_unlocked(self: &Arc<Self>, caller: &Arc<CallerState>, holder: Arc<Holder>) -> Option<Transaction> {
+        let guard = self.participant.barriers.commands.try_guard()?;
         let unlocked = Unlocked::new(&self.participant).filter(|_| !self.executor.always_locks_first.load(Relaxed))?;
         let (kind, state) = (TransactionKind::StrictCommands, State::Unlocked(unlocked));
         let open = Open::new(kind, self.now_ms(), state, Footprint::new(holder), 0, None, &self.replica);
-        Some(Transaction::new(self, caller, open))
+        let mut transaction = Transaction::new(self, caller, open);
+        transaction.guard = Some(guard);
+        Some(transaction)
     }
 
     /// The clock reading that a connection's expiry checks use. As in Redis, it is frozen during a transaction.
@@ -321,11 +360,12 @@ impl Coordinator {
     }
 
     /// Whether plain writes to these keys can run as a transaction without losing the availability of their quorums.
-    pub fn can_lock_plain_writes(&self, policy: Policy, mut keys: impl Iterator<Item = Token>) -> bool {
+    pub fn can_lock_plain_writes(&self, database: u8, policy: Policy, mut keys: impl Iterator<Item = Token>) -> bool {
         let view = self.glance();
         view.nodes.len() == 1
+            || self.is_strict(&view, database, policy)
             || ((policy.n == 1 || policy.uses_majorities())
-                && !keys.any(|key| self.locks.is_locked(key) && self.participant.may_overtake(&view, policy, key)))
+                && !keys.any(|key| self.locks.is_locked(key) && self.participant.is_stuck(&view, key)))
     }
 
     /// Whether this node is the whole cluster.
@@ -344,7 +384,14 @@ impl Coordinator {
         let epoch = self.replica.in_flight.enter();
         let workspace = Some((Workspace::new(&self.replica), epoch));
         let (others, unsynced) = Default::default();
-        Ok(self.is_single_node().then(|| Alone { declared, others, workspace, commit_guard: None, unsynced }))
+        Ok(self.is_single_node().then(|| Alone {
+            declared,
+            others,
+            workspace,
+            barrier_guard: None,
+            needs_fsync: false,
+            unsynced,
+        }))
     }
 
     /// Runs one batch as a transaction. Returns the operations if they have to run as plain ones.
@@ -354,14 +401,15 @@ impl Coordinator {
         caller: Caller<'_>,
     ) -> Result<(Vec<Outcome>, Times), Vec<Operation>> {
         let mut operations = Cow::Owned(operations);
-        let ran = self.attempt_isolated(TransactionKind::MultiKey, &mut operations, caller).await;
+        let _guard = self.participant.barriers.commands.guard().await;
+        let ran = self.attempt_isolated((TransactionKind::MultiKey, Sharing::SameKeys), &mut operations, caller).await;
         ran.ok_or_else(|| operations.into_owned())
     }
 
     /// Like [`Coordinator::run_isolated`], for operations that are small enough to be kept and tried again after an abort.
     pub(super) async fn run_isolated_as(
         self: &Arc<Self>,
-        kind: TransactionKind,
+        kind: (TransactionKind, Sharing),
         operations: &[Operation],
         caller: Caller<'_>,
     ) -> Option<(Vec<Outcome>, Times)> {
@@ -380,7 +428,7 @@ impl Coordinator {
     /// Returns `None`, and leaves the operations in place, if they have to run as plain ones.
     async fn attempt_isolated(
         self: &Arc<Self>,
-        kind: TransactionKind,
+        (kind, sharing): (TransactionKind, Sharing),
         operations: &mut Cow<'_, [Operation]>,
         caller: Caller<'_>,
     ) -> Option<(Vec<Outcome>, Times)> {
@@ -392,7 +440,8 @@ impl Coordinator {
             writes: operations.iter().any(|operation| !operation.kind.is_read()),
             writes_stream: operations.iter().any(|operation| operation.kind.writes_stream()),
             may_repeat: false,
-            sharing: if is_plain { Sharing::Freely } else { Sharing::SameKeys },
+            resets: 0,
+            sharing,
             first_attempt: None,
             holder: caller.read_budget.map_or_else(|| self.memory.holder(Lane::Client), |budget| budget.holder.clone()),
         };
@@ -400,7 +449,7 @@ impl Coordinator {
         state.set_writer(caller.writer());
         state.set_ticket(caller.ticket.cloned());
         let failed = |failure| Some((vec![Outcome::Failed(failure); count], Times::at(Instant::now())));
-        let mut transaction = match self.begin(&state, options).await {
+        let mut transaction = match self.begin_admitted(&state, options).await {
             Ok(transaction) => transaction?,
             Err(failure) => return failed(failure),
         };
@@ -426,7 +475,7 @@ async fn join_group(
     coordinator: &Coordinator,
     options: TransactionOptions,
     ticket: Option<&Ticket>,
-) -> Result<Option<(State, Mode)>, Failure> {
+) -> Result<Option<State>, Failure> {
     let decline = |failure| {
         ticket.inspect(|ticket| ticket.is_declined.store(true, Relaxed));
         Err(failure)
@@ -437,13 +486,11 @@ async fn join_group(
     let mut deadline = None;
     let chosen = loop {
         match try_join(coordinator, &options).await {
-            (chosen, Some(turn)) => return Ok(Some((State::Member(turn, Vec::new()), chosen))),
+            (_, Some(turn)) => return Ok(Some(State::Member(turn, Vec::new()))),
             (Mode::Waiting(failure) | Mode::Refused(failure @ Failure::Aborted), _) => {
                 let deadline = *deadline.get_or_insert_with(|| Instant::now() + coordinator.peers.partition_wait_max());
-                let is_alone =
-                    !coordinator.glance().nodes.iter().any(|node| node.link.is_some() && node.standing().is_heard());
                 // The origin of a forwarded request may be better connected.
-                if ticket.is_some() || is_alone || Instant::now() >= deadline {
+                if ticket.is_some() || !hears_a_peer(&coordinator.glance()) || Instant::now() >= deadline {
                     return decline(failure);
                 }
                 sleep(RETRY_PAUSE).await;
@@ -460,12 +507,12 @@ async fn join_group(
     {
         return decline(Failure::Aborted);
     }
-    if let Mode::Downgraded(reason) = chosen
+    if chosen == Mode::Downgraded
         && coordinator.stats.transactions_unisolated.fetch_add(1, Relaxed).is_multiple_of(10_000)
     {
         tracing::warn!(
-            "most home nodes of a key are unavailable, and a transaction is running without isolation because \
-             {reason}; DYN.MEMBERS shows the nodes, and INFO counts these as transactions_unisolated"
+            "most home nodes of a key are unavailable, and a transaction is running without isolation because its \
+             database is best-effort; DYN.MEMBERS shows the nodes, and INFO counts these as transactions_unisolated"
         );
     }
     Ok(None)
@@ -478,14 +525,20 @@ async fn try_join(coordinator: &Coordinator, options: &TransactionOptions) -> (M
         sharing = Sharing::Never;
     }
     let view = coordinator.view();
-    let scope = Scope::new(&view, options.writes_stream);
-    if scope.includes_first_region {
+    let is_within_region = kind == TransactionKind::PlainWrites
+        && keys.iter().any(|key| has_regional_voters(&view, key.database()))
+        && coordinator.membership().all_support(Level::V9);
+    let scope = Scope::new(&view, options.writes_stream, is_within_region);
+    if scope.includes_first_region || is_within_region {
         sharing = sharing.min(Sharing::SameKeys);
     }
     let policy = |database: u8| coordinator.session_policy(database, quorums);
     let is_lost = |node: u16| view.node(node).standing().is_lost();
     let is_reachable = |node: u16| view.node(node).is_reachable();
-    let (mut no_majority, mut databases, mut can_lock) = (None, SmallVec::<[u8; 2]>::new(), true);
+    let is_available = |database: u8| {
+        coordinator.is_best_effort(&view, database, policy(database)) && needs_no_majority(&view, policy(database))
+    };
+    let (mut no_majority, mut databases) = (None, SmallVec::<[u8; 2]>::new());
     let (mut common_homes, mut common_first) = (None, None);
     for key in keys {
         let homes = scope.homes(&view, key);
@@ -498,10 +551,9 @@ async fn try_join(coordinator: &Coordinator, options: &TransactionOptions) -> (M
             .take_if(|common| *common != order);
         let needed = majority(homes.read.len()).max(if writes { policy(key.database()).w.into() } else { 0 });
         // A write that can use fallback nodes does not wait for silent nodes to be marked as unreachable.
-        let skips_lost = kind == TransactionKind::PlainWrites && needs_no_majority(&view, policy(key.database()));
+        let skips_lost = kind == TransactionKind::PlainWrites && is_available(key.database());
         let is_up = |node: u16| is_reachable(node) && !(skips_lost && is_lost(node));
         if !homes.has_majority(is_up) || homes.count(is_up) < needed {
-            can_lock &= homes.has_majority(is_up);
             no_majority = Some(too_few(homes.count(is_up), needed));
         }
         if kind == TransactionKind::CommandsWithScript && !homes.is_read(view.me as u16) {
@@ -519,37 +571,36 @@ async fn try_join(coordinator: &Coordinator, options: &TransactionOptions) -> (M
             databases.push(key.database());
         }
     }
-    let choose = |no_majority: Option<Failure>, can_lock: bool, has_lost_data: bool| {
+    let lacks_only_w =
+        no_majority.is_some() && keys.iter().all(|key| scope.homes(&view, key).has_majority(is_reachable));
+    let choose = |no_majority: Option<Failure>, has_lost_data: bool| {
         let policies = || databases.iter().map(|database| policy(*database));
         let facts = Facts {
             quorums_overlap: policies().all(|policy| policy.quorums_overlap()),
             is_regional: !databases.is_empty() && policies().all(|policy| view.is_regional(policy)),
-            has_plain_quorums: policies()
-                .all(|policy| needs_no_majority(&view, policy) || (has_lost_data && policy.sloppy)),
-            is_best_effort: no_majority.is_some()
-                && databases.iter().all(|database| coordinator.is_best_effort(*database, policy(*database))),
+            is_best_effort: no_majority.is_some() && databases.iter().all(|database| is_available(*database)),
             may_be_cut_off: no_majority.is_some()
                 && !has_lost_data
                 && policies().any(|policy| policy.uses_majorities() || view.is_regional(policy))
+                && !lacks_only_w
                 && keys.iter().all(|key| scope.homes(&view, key).has_majority(|node| !is_lost(node))),
             no_majority,
-            can_lock,
         };
         match mode(kind, facts) {
             Mode::Refused(failure) if has_unconnected_newcomer(&view) => Mode::Waiting(failure),
             chosen => chosen,
         }
     };
-    let chosen = choose(no_majority, can_lock, false);
-    if !matches!(chosen, Mode::Isolated | Mode::InPlace) {
+    let chosen = choose(no_majority, false);
+    if chosen != Mode::Isolated {
         return (chosen, None);
     }
     // Transactions that can be drafted together stay among themselves.
     let homes = common_first.flatten().filter(|_| options.may_repeat).or(common_homes.flatten());
-    match coordinator.executor.take_turn(options, (sharing, homes)).await {
+    match coordinator.executor.take_turn(options, (sharing, homes, is_within_region)).await {
         Ok(turn) => (chosen, Some(turn)),
         Err(NotLocked::TooFew(failure @ Failure::NoReplicas { .. }, has_lost_data)) => {
-            (choose(Some(failure), false, has_lost_data), None)
+            (choose(Some(failure), has_lost_data), None)
         }
         Err(refusal) => (Mode::Refused(refusal.failure()), None),
     }

@@ -2,52 +2,39 @@
 //!
 //! # Contract
 //! - A pause ends by itself at its time limit, so the failure of the node that began it blocks no writer.
-//! - After a pause, the gate stays open for at least as long. Pauses therefore cannot add up to a longer one.
-//! - While the gate is open, a plain write touches only a counter of its own thread.
+//! - After a pause, the gate stays open for at least as long.
 
+use super::barrier::{Barrier, Guard};
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::snapshot::SnapshotId;
-use crate::util::grace_period::{Section, Sections};
-use parking_lot::{Mutex, MutexGuard};
-use std::sync::Arc;
-use std::sync::atomic::Ordering::SeqCst;
-use std::sync::atomic::{AtomicBool, AtomicUsize};
+use crate::util::grace_period::Section;
+use parking_lot::Mutex;
 use std::time::Duration;
-use tokio::sync::Notify;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 /// The gate through which all writes of this node's clients pass.
 #[derive(Default)]
 pub struct WriteGate {
-    /// Set during a pause, and possibly for a while after the pause has expired.
-    is_closed: AtomicBool,
-    state: Mutex<State>,
-    opened: Notify,
-    writes: Sections,
-    commits: Arc<AtomicUsize>,
+    barrier: Barrier,
+    latest: Mutex<Option<Pause>>,
 }
 
-#[derive(Default)]
-struct State {
-    pause: Option<Pause>,
-    open_until: Option<Instant>,
-    longest: Duration,
-}
-
+#[derive(Clone, Copy)]
 struct Pause {
     id: SnapshotId,
     since: Instant,
+    /// When it has ended, or will end at the latest.
     until: Instant,
-    nodes: Vec<NodeTag>,
-    is_intact: bool,
+    longest_before: Duration,
 }
 
-/// Prevents snapshots until it is dropped. Its holder changes several keys that belong together.
-pub struct CommitGuard(Arc<AtomicUsize>);
+impl Pause {
+    fn longest(self) -> Duration {
+        self.longest_before.max(self.until.min(Instant::now()) - self.since)
+    }
 
-impl Drop for CommitGuard {
-    fn drop(&mut self) {
-        self.0.fetch_sub(1, SeqCst);
+    fn lasts_for(self, id: SnapshotId) -> bool {
+        self.id == id && Instant::now() < self.until
     }
 }
 
@@ -55,72 +42,48 @@ impl WriteGate {
     /// Admits plain writes, unless they are paused.
     #[inline]
     pub fn try_write(&self) -> Option<Section<'_>> {
-        self.admit(self.writes.enter())
+        self.barrier.try_enter()
     }
 
     /// Waits until plain writes may start.
     pub async fn write(&self) -> Section<'_> {
-        self.enter(|| self.writes.enter()).await
+        self.barrier.enter().await
     }
 
-    /// Waits until a commit may start.
-    pub async fn commit(&self) -> CommitGuard {
-        self.enter(|| self.commit_guard()).await
+    /// Waits until a commit may start. The result prevents snapshots until it is dropped.
+    pub async fn commit(&self) -> Guard {
+        self.barrier.guard().await
     }
 
     /// Admits a commit, unless writes are paused.
-    pub fn try_commit(&self) -> Option<CommitGuard> {
-        self.admit(self.commit_guard())
+    pub fn try_commit(&self) -> Option<Guard> {
+        self.barrier.try_guard()
     }
 
-    fn commit_guard(&self) -> CommitGuard {
-        self.commits.fetch_add(1, SeqCst);
-        CommitGuard(self.commits.clone())
-    }
-
-    /// Returns the guard unless the gate is closed. The guard is created before this check, so a pause that begins just
-    /// after the check sees it.
-    #[inline]
-    fn admit<T>(&self, guard: T) -> Option<T> {
-        (!self.is_closed()).then_some(guard)
-    }
-
-    /// Whether writes are paused, or a pause has just expired.
+    /// Whether writes are paused, or a pause has expired and no write has come since.
     #[inline]
     pub fn is_closed(&self) -> bool {
-        self.is_closed.load(SeqCst)
-    }
-
-    async fn enter<T>(&self, guard: impl Fn() -> T) -> T {
-        loop {
-            if let Some(guard) = self.admit(guard()) {
-                return guard;
-            }
-            let opened = self.opened.notified();
-            let until = self.state().pause.as_ref().map(|pause| pause.until);
-            if let Some(until) = until {
-                let _ = Box::pin(timeout_at(until, opened)).await;
-            }
-        }
+        self.barrier.is_closed()
     }
 
     /// Whether a plain write is in flight.
     pub fn has_writes(&self) -> bool {
-        !self.writes.grace_period().is_over()
+        self.barrier.has_sections()
     }
 
     pub fn has_commits(&self) -> bool {
-        self.commits.load(SeqCst) > 0
+        self.barrier.has_guards()
     }
 
     /// Begins a pause that `nodes` take part in. Returns false during another pause, and shortly after one.
     pub fn pause(&self, id: SnapshotId, nodes: Vec<NodeTag>, limit: Duration) -> bool {
-        let (mut state, now) = (self.state(), Instant::now());
-        if state.pause.is_some() || state.open_until.is_some_and(|until| now < until) {
+        let (mut latest, now) = (self.latest.lock(), Instant::now());
+        let is_too_soon = latest.is_some_and(|Pause { since, until, .. }| now < until + (until - since));
+        if is_too_soon || !self.barrier.close_alone(id, nodes, Some(limit)) {
             return false;
         }
-        state.pause = Some(Pause { id, since: now, until: now + limit, nodes, is_intact: true });
-        self.is_closed.store(true, SeqCst);
+        let longest_before = latest.map_or(Duration::ZERO, Pause::longest);
+        *latest = Some(Pause { id, since: now, until: now + limit, longest_before });
         true
     }
 
@@ -128,42 +91,25 @@ impl WriteGate {
     /// take part in it.
     #[inline]
     pub fn note_writer(&self, node: NodeTag) {
-        if self.is_closed.load(SeqCst)
-            && let Some(pause) = &mut self.state().pause
-        {
-            pause.is_intact &= pause.nodes.contains(&node);
-        }
+        self.barrier.note_work_of(node);
     }
 
     /// Ends a pause. Returns whether it was valid until now.
     pub fn resume(&self, id: SnapshotId) -> bool {
-        self.end_if(&mut self.state(), |pause| pause.id == id).is_some_and(|pause| pause.is_intact)
+        let is_intact = self.barrier.open(id);
+        let mut latest = self.latest.lock();
+        let Some(pause) = latest.as_mut().filter(|pause| pause.lasts_for(id)) else { return false };
+        pause.until = Instant::now();
+        is_intact
     }
 
     pub fn is_paused_for(&self, id: SnapshotId) -> bool {
-        self.state().pause.as_ref().is_some_and(|pause| pause.id == id)
+        self.latest.lock().is_some_and(|pause| pause.lasts_for(id))
     }
 
     /// The longest pause since the node started.
     pub fn longest_pause(&self) -> Duration {
-        self.state().longest
-    }
-
-    /// Locks the state, and ends a pause that has expired.
-    fn state(&self) -> MutexGuard<'_, State> {
-        let mut state = self.state.lock();
-        self.end_if(&mut state, |pause| pause.until <= Instant::now());
-        state
-    }
-
-    fn end_if(&self, state: &mut State, condition: impl FnOnce(&mut Pause) -> bool) -> Option<Pause> {
-        let pause = state.pause.take_if(condition)?;
-        let length = pause.until.min(Instant::now()) - pause.since;
-        state.open_until = Some(pause.since + 2 * length);
-        state.longest = state.longest.max(length);
-        self.is_closed.store(false, SeqCst);
-        self.opened.notify_waiters();
-        Some(pause)
+        self.latest.lock().map_or(Duration::ZERO, Pause::longest)
     }
 }
 

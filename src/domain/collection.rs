@@ -149,8 +149,8 @@ pub enum Change {
     PutSibling(Member, Option<u64>),
     /// Hash: removes the expired siblings of a field. It changes nothing unless the hash has a live field.
     RemoveExpired(Bytes),
-    /// Hash, sorted set: like [`Change::Add`], but adds whatever gives the member this value. It is never sent to
-    /// another node.
+    /// Hash, sorted set: like [`Change::Add`], but adds whatever gives the member this value. As a
+    /// [revision](super::object::revision), it also serves JSON documents. It is never sent to another node.
     CountTo(Member),
 }
 
@@ -388,21 +388,6 @@ impl Request {
     /// A request for a command that draws no random members, with a reply in RESP2.
     pub fn new(arguments: Vec<Bytes>, needs: AccessPattern) -> Request {
         Request { arguments, needs, ..Request::default() }
-    }
-
-    /// Whether the request hides no concurrent edit, because it merges, adds an integer, or only removes or expires the
-    /// members that it names.
-    pub fn commutes(&self) -> bool {
-        let is = |name: &str| self.arguments.first().is_some_and(|first| first.eq_ignore_ascii_case(name.as_bytes()));
-        let is_integer = |amount: &Bytes| str::from_utf8(amount).is_ok_and(|amount| amount.parse::<i64>().is_ok());
-        let has = |at: usize, word: &[u8]| self.arguments.get(at).is_some_and(|found| found.eq_ignore_ascii_case(word));
-        // With a deadline that has passed, this form of `HSETEX` is a deletion.
-        let has_only_deadline = || has(4, b"fields") && self.arguments.get(3).is_some_and(is_integer);
-        self.merges
-            || (is("hsetex") && has_only_deadline())
-            || ["hdel", "srem", "zrem", "hincrby"].into_iter().any(is)
-            || ["hexpire", "hpexpire", "hexpireat", "hpexpireat", "hpersist"].into_iter().any(is)
-            || (is("zincrby") && self.arguments.get(2).is_some_and(is_integer))
     }
 
     /// Whether the request does nothing but delete a whole document, or the members that it names.

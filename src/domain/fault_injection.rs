@@ -141,7 +141,7 @@ mutations! {
     LocksSkipSlowHomes,
     /// A plain write does not wait for a transaction.
     PlainWriteIgnoresLock,
-    /// With strict quorums, a plain write goes ahead of a transaction that no majority can decide.
+    /// A Redis command goes ahead of a transaction that no majority can decide.
     StrictWriteOvertakes,
     /// A plain read does not wait for a transaction.
     PlainReadIgnoresLock,
@@ -229,8 +229,16 @@ mutations! {
     LostContactUnnoticed,
     /// A recovery applies writes whose home nodes have lost the state that they build on.
     RecoversForgottenWrites,
-    /// A transaction that writes in place checks its locks only at its end.
-    WritesWithoutLocks,
+    /// A command leaves an expired value in the store.
+ExpiryIsNoWrite,
+/// An increment changes a counter, and an edit replaces all siblings, even where a majority orders the writes.
+IncrementsAreNoVersions,
+/// A node serves the commands of a peer that may have missed a flush or swap.
+UnawarePeersAreServed,
+/// A committed transaction does not publish its flush.
+CommitForgetsFlush,
+/// `KEYS` and `DBSIZE` do not hold commits back.
+ScansSeeHalfCommits,
     /// A forwarded transaction runs again if its response is lost.
     RepeatsLostForward,
     /// Only the executor logs popped elements, and without an fsync.
@@ -263,8 +271,6 @@ mutations! {
     RepliesBeforeStore,
     /// After a power failure, a node abstains from a draft although it had fenced its request before.
     FencedVoterAbstains,
-    /// After a power failure, a region's first home stores a write without locks.
-    UnsureRegionSkipsLocks,
     /// A transaction writes as a draft although one of its keys is about to expire.
     DraftsNearDeadline,
     /// The commands of a refused draft run again before an fsync has removed its note.
@@ -296,11 +302,11 @@ mutations! {
     DraftsNotLogged,
     /// Self-healing forgets a node although the others may have lost writes.
     HealingIgnoresLostWrites,
-    /// Fallback nodes alone can make a key look absent.
+    /// Fallback nodes count toward the quorums of Redis commands.
     FallbacksReportAbsent,
     /// A read returns its result even if too few home nodes could store it.
     FailedRepairIgnored,
-    /// Every transaction that has no majority runs as plain commands.
+    /// Every database is best-effort.
     RunsWithoutMajority,
     /// A write returns its object's whole context, which covers values that the client has never read.
     WriteReturnsWholeContext,

@@ -44,6 +44,7 @@ mod merge;
 mod put;
 mod ranked;
 mod restamp;
+pub mod revision;
 pub mod gc;
 pub mod packed;
 pub mod patch;

@@ -31,6 +31,15 @@ pub struct Request {
     pub allowance: Allowance,
 }
 
+impl Request {
+    /// Whether the command computes the string that it writes from the old one, unlike `GETSET` and a conditional `SET`.
+    fn derives_value(&self) -> bool {
+        self.needs_value
+            && !self.returns_value
+            && !self.arguments.first().is_some_and(|name| name.eq_ignore_ascii_case(b"set"))
+    }
+}
+
 /// A key as a command sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KeyState {
@@ -74,6 +83,8 @@ pub struct Evaluated {
     pub replies: Vec<Result<Bytes, String>>,
     /// Their combined effect.
     pub update: Update,
+    /// Whether that is a string which they have derived from the old one, without replacing or deleting the key.
+    pub is_edit: bool,
 }
 
 impl KeyState {
@@ -134,7 +145,7 @@ pub fn evaluate_all_with(
     run_patch: RunPatch,
 ) -> Option<Evaluated> {
     let (mut replies, mut combined) = (Vec::with_capacity(requests.len()), Update::Keep);
-    let existed = state.exists();
+    let (existed, mut replaces) = (state.exists(), false);
     let mut buffer = Buffer::default();
     for request in requests {
         let evaluated = evaluate(request, &state, now_ms).and_then(|(reply, update)| {
@@ -161,6 +172,7 @@ pub fn evaluate_all_with(
         }
         if matches!(update, Update::Put(..) | Update::Delete) {
             buffer = Buffer::default();
+            replaces |= update == Update::Delete || !request.derives_value();
         }
         if state.expiry.is_some_and(|at| at <= now_ms) {
             state = KeyState::default();
@@ -181,5 +193,5 @@ pub fn evaluate_all_with(
     if combined == Update::Delete && !existed {
         combined = Update::CreateAndDelete;
     }
-    Some(Evaluated { replies, update: combined })
+    Some(Evaluated { replies, is_edit: matches!(combined, Update::Put(..)) && !replaces, update: combined })
 }

@@ -16,6 +16,7 @@ pub mod reconcile;
 pub mod pieces;
 pub mod failover;
 pub mod forward;
+pub mod hold;
 pub mod interest;
 pub mod keys;
 pub mod operation;

@@ -1,12 +1,14 @@
 //! Broadcasts to many nodes, which the driver does not wait for: state pushes, confirmations and surveys.
 
+use crate::domain::causality::NodeId;
 use crate::dynamo::message::control::{Control, JoinRequest, Refusal, Summary};
 use crate::membership::call::{LongRequest, ask};
 use crate::membership::peer_table::Peer;
+use crate::membership::resets::{ResetDigest, Resets};
 use crate::membership::{Command, Done, Membership, NotDone, Responder, tell_driver};
 use crate::peer::link::{CallError, Link};
 use crate::runtime::env::boxed;
-use std::sync::Weak;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::task::JoinSet;
@@ -25,7 +27,7 @@ const LEAVE_TIMEOUT: Duration = Duration::from_millis(300);
 const LINK_PAUSE: Duration = Duration::from_millis(10);
 
 /// Compares the local cluster state with another node's, and merges that node's state if they differ.
-pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Membership>) {
+pub(super) async fn compare(member: Peer, (ours, resets): (Summary, ResetDigest), membership: Weak<Membership>) {
     let asked = Instant::now();
     let answer = ask(&member.link, Control::Digest(ours), TIMEOUT).await;
     if answer.is_ok() {
@@ -37,6 +39,7 @@ pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Member
         Ok(Control::Refused(refusal @ Refusal::OtherCluster { .. })) => Command::Foreign(refusal),
         Ok(Control::Same) => {
             if let Some(membership) = membership.upgrade() {
+                membership.resets.note_aware(resets, &[member.id.tag()]);
                 membership.compared.send_replace(true);
             }
             return;
@@ -48,8 +51,19 @@ pub(super) async fn compare(member: Peer, ours: Summary, membership: Weak<Member
 }
 
 /// Sends a locally saved cluster state to the given nodes, and reports whether all of them saved it.
-pub(super) async fn broadcast(members: Vec<Peer>, state: LongRequest, done: Done) {
-    let failed = push(members, state).await;
+pub(super) async fn broadcast(
+    members: Vec<Peer>,
+    state: LongRequest,
+    (resets, digest): (Arc<Resets>, ResetDigest),
+    done: Done,
+) {
+    let mut failed = Vec::new();
+    for (id, pushed) in push(members, state).await {
+        match pushed {
+            Ok(()) => resets.note_aware(digest, &[id.tag()]),
+            Err(why) => failed.push(format!("{id}: {why}")),
+        }
+    }
     let outcome = if failed.is_empty() {
         Ok(())
     } else {
@@ -74,22 +88,22 @@ pub(super) async fn announce_leaving(members: Vec<Peer>, message: Control, done:
     let _ = done.send(());
 }
 
-/// Sends a cluster state to the given nodes, and returns an error message for each one that did not accept it. Such a
-/// node catches up when digests are compared.
-pub(super) async fn push(members: Vec<Peer>, state: LongRequest) -> Vec<String> {
+/// Sends a cluster state to the given nodes, and returns whether each has accepted it. One that has not catches up when
+/// digests are compared.
+pub(super) async fn push(members: Vec<Peer>, state: LongRequest) -> Vec<(NodeId, Result<(), String>)> {
     let mut tasks = JoinSet::new();
     for Peer { id, link, .. } in members {
         let state = state.clone();
         tasks.spawn(boxed(async move {
-            match state.ask(&link, TIMEOUT).await {
-                Ok(Control::Taken(_)) => None,
-                Ok(Control::Refused(refusal)) => Some(format!("{id}: {refusal}")),
-                Ok(_) => Some(format!("{id}: unexpected response")),
-                Err(reason) => Some(format!("{id}: {reason}")),
-            }
+            let pushed = state.ask(&link, TIMEOUT).await.and_then(|response| match response {
+                Control::Taken(_) => Ok(()),
+                Control::Refused(refusal) => Err(refusal.to_string()),
+                _ => Err("unexpected response".to_owned()),
+            });
+            (id, pushed)
         }));
     }
-    tasks.join_all().await.into_iter().flatten().collect()
+    tasks.join_all().await
 }
 
 /// Asks whether a node holds data. Waits for the link, which may still be connecting while a cluster forms.

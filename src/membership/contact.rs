@@ -6,7 +6,7 @@
 //!
 //! # Contract
 //! - A node is *cut off* if the nodes that respond to it make up neither a read quorum nor a write quorum of database 0.
-//!   With sloppy quorums, any nodes of the ring count. With strict ones, half of the partitions need a quorum.
+//!   Half of the partitions need a quorum of home nodes. In a best-effort database with sloppy quorums, any nodes count.
 //! - A peer stops counting as soon as its link is down, or once it has been silent for half of `suspicion-timeout-ms`.
 //! - Silence is counted in ticks, so a node that was paused does not blame its peers.
 
@@ -84,14 +84,15 @@ fn ticks(time: Duration) -> u32 {
 }
 
 impl View {
-    /// Whether this node is cut off, as the module defines it.
-    pub fn is_cut_off(&self) -> bool {
-        !self.reaches_quorum(self.main_policy())
-    }
-
     /// Whether the nodes that respond make up a read or write quorum of this policy.
     pub fn reaches_quorum(&self, policy: Policy) -> bool {
         self.nodes.iter().all(Node::responds) || self.is_quorum(policy, |at| self.nodes[at].responds())
+    }
+
+    /// Whether the nodes that respond make up a read or write quorum of this policy for any key at all.
+    pub fn serves_any_key(&self, policy: Policy) -> bool {
+        let (served, _) = self.count_quorums(policy, |at| self.nodes[at].responds());
+        served > 0
     }
 
     /// The policy of database 0.
@@ -100,19 +101,35 @@ impl View {
     }
 
     fn is_quorum(&self, policy: Policy, responds: impl Fn(usize) -> bool) -> bool {
+        let (served, sampled) = self.count_quorums(policy, responds);
+        2 * served >= sampled
+    }
+
+    /// Samples the partitions. Returns how many of them have a quorum, and how many were examined.
+    fn count_quorums(&self, policy: Policy, responds: impl Fn(usize) -> bool) -> (usize, usize) {
         let needed = usize::from(policy.r.min(policy.w).min(policy.n));
         let is_enough = |nodes: &[u16]| nodes.iter().filter(|at| responds(usize::from(**at))).count() >= needed;
         if policy.sloppy {
-            return is_enough(self.ring.preference(Partition(0)));
+            return (is_enough(self.ring.preference(Partition(0))).into(), 1);
         }
         let count = self.ring.partitions().count();
         let sample = (0..count).step_by(count.div_ceil(SAMPLED_PARTITIONS) as usize);
         let served = sample.clone().filter(|at| is_enough(self.ring.homes(Partition(*at as u16), policy.n.into())));
-        2 * served.count() >= sample.len()
+        (served.count(), sample.len())
     }
 }
 
 impl Membership {
+    /// The policy of the Redis commands in database 0.
+    pub fn main_policy(&self, view: &View) -> Policy {
+        self.for_redis(view, view.places.databases().stored(0), view.main_policy())
+    }
+
+    /// Whether this node is cut off, as the module defines it.
+    pub fn is_cut_off(&self, view: &View) -> bool {
+        !view.reaches_quorum(self.main_policy(view))
+    }
+
     /// Sends heartbeats, and records which peers respond. It never returns.
     pub async fn watch_contact(self: Arc<Self>) {
         let (mut peers, mut turn) = (BTreeMap::<NodeId, Symptoms>::new(), 0);
@@ -140,7 +157,7 @@ impl Membership {
                 turn = (turn + 1) % links.len();
                 send_heartbeat(&view, links[turn].1);
             }
-            self.publish_cut_off(view.is_cut_off());
+            self.publish_cut_off(self.is_cut_off(&view));
         }
     }
 
@@ -159,7 +176,7 @@ impl Membership {
         (self.detector.suspicion / 2).max(SILENCE_MIN) + 2 * self.round_trip()
     }
 
-    /// Follows [`View::is_cut_off`], at most one tick late.
+    /// Follows [`Membership::is_cut_off`], at most one tick late.
     pub fn cut_off_changes(&self) -> watch::Receiver<bool> {
         self.cut_off.subscribe()
     }

@@ -76,7 +76,10 @@ impl Driver {
             Control::Digest(theirs) if theirs.cluster_id != state.cluster_id => {
                 Control::Refused(Refusal::OtherCluster { ours: state.cluster_id, theirs: theirs.cluster_id })
             }
-            Control::Digest(theirs) if Some(theirs) == self.summary => Control::Same,
+            Control::Digest(theirs) if Some(theirs) == self.summary => {
+                self.resets.note_aware(self.resets.digest(), &[from.tag()]);
+                Control::Same
+            }
             Control::Digest(_) | Control::Pull => Control::State(state.encode()),
             Control::SetState(bytes) => match self.merge(Some(from), &bytes).await {
                 Ok(()) => self.summary.map_or(Control::Same, Control::Taken),

@@ -1,5 +1,6 @@
 //! The membership driver: the single task that owns the cluster state, the failure detector and the links.
 
+use super::resets::{self, Resets};
 use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::databases::Shown;
@@ -47,6 +48,7 @@ pub(super) struct Driver {
     pub(super) settings: Settings,
     pub(super) hooks: Hooks,
     pub(super) membership: Weak<Membership>,
+    pub(super) resets: Arc<Resets>,
     /// The cluster state, or `None` until this node is in a cluster.
     pub(super) state: Option<ClusterState>,
     /// The summary of `state`. Every comparison needs it, and computing it encodes the whole state.
@@ -82,10 +84,13 @@ impl Membership {
         saved: Option<Vec<u8>>,
     ) -> Result<Arc<Membership>, StartError> {
         let (commands, queue) = mpsc::channel(QUEUE);
+        let resets = Arc::<Resets>::default();
         let membership = Arc::new(Membership {
             view: ArcSwap::from_pointee(View::alone(&settings.me, settings.partitions, &settings.policies)),
             is_alone: true.into(),
             databases: Shown::default(),
+            best_effort: Default::default(),
+            resets: resets.clone(),
             commands,
             formed: watch::Sender::new(false),
             compared: watch::Sender::new(false),
@@ -114,6 +119,7 @@ impl Membership {
             detector: Detector::new(me.id, me.start_number, random.random(), settings.detector),
             peers: PeerTable::new(me.id, settings.peers.clone()),
             membership: Arc::downgrade(&membership),
+            resets,
             state: None,
             summary: None,
             before: Vec::new(),
@@ -221,6 +227,7 @@ impl Driver {
                         spawn(clocks::read(peer.link.clone(), self.hooks.clock.clone()));
                     }
                 }
+                self.inform_unaware_peers();
                 self.drive_change();
             }
             Event::Command(command) => self.carry_out(*command).await,
@@ -265,12 +272,20 @@ impl Driver {
         self.compare_with(partners);
     }
 
+    fn inform_unaware_peers(&self) {
+        let unaware = self.peers.iter().filter(|peer| self.resets.is_unaware(peer.id.tag()));
+        // A peer that is not responding gets no second request.
+        self.compare_with(
+            unaware.filter(|peer| peer.link.is_up() && peer.link.unheard_since().is_none()).cloned().collect(),
+        );
+    }
+
     /// Compares the cluster state and the clock with these peers.
     fn compare_with(&self, partners: Vec<Peer>) {
         let Some(ours) = self.summary else { return };
         for peer in partners {
             spawn(clocks::read(peer.link.clone(), self.hooks.clock.clone()));
-            spawn(broadcast::compare(peer, ours, self.membership.clone()));
+            spawn(broadcast::compare(peer, (ours, self.resets.digest()), self.membership.clone()));
         }
     }
 
@@ -381,9 +396,9 @@ impl Driver {
                 let message = Control::Leaving(self.me.start_number);
                 drop(spawn(broadcast::announce_leaving(self.reachable(), message, done)));
             }
-            Command::Flush { databases, done } => self.begin_flush(databases, done),
-            Command::Collected { databases, collected, done } => {
-                let saved = self.flush(databases, collected).await;
+            Command::DrawFlushLine { databases, done } => self.draw_flush_line(databases, done),
+            Command::Flush { line, done } => {
+                let saved = self.flush(line).await;
                 self.broadcast(saved, done);
             }
             Command::Swap { pair, done } => {
@@ -475,6 +490,7 @@ impl Driver {
             state.admit(&self.me, true).inspect_err(|refusal| self.heed(refusal))?;
             self.adopt(state).await?;
         }
+        self.resets.note_aware(resets::digest_of(&theirs), from.map(|id| id.tag()).as_slice());
         if self.state.as_ref() != Some(&theirs) {
             let sender = from.and_then(|id| self.peers.get(&id)).cloned().into_iter().collect();
             let state = LongRequest::new(&Control::SetState(self.encoded()), bytes);
@@ -526,6 +542,7 @@ impl Driver {
             membership.show(view);
             membership.versions.send_if_modified(|known| std::mem::replace(known, version) != version);
         }
+        self.resets.follow(resets::digest_of(&state), self.peers.iter().map(|peer| peer.id.tag()));
         let present: Vec<NodeId> = state.present().map(|member| member.id).collect();
         if let Some(now) = &state.configuration {
             self.announce_configuration(before.map(ClusterState::configuration).as_ref(), now);
@@ -569,7 +586,10 @@ impl Driver {
     /// If a change was `saved` here, has every reachable node save the current state. Then notifies the caller.
     pub(super) fn broadcast(&self, saved: Result<(), String>, done: Done) {
         match saved {
-            Ok(()) => drop(spawn(broadcast::broadcast(self.reachable(), self.news(), done))),
+            Ok(()) => {
+                let resets = (self.resets.clone(), self.resets.digest());
+                spawn(broadcast::broadcast(self.reachable(), self.news(), resets, done));
+            }
             // The caller may have stopped waiting.
             Err(why) => drop(done.send(Err(NotDone::NothingChanged(why)))),
         }

@@ -2,40 +2,46 @@
 //! has all nodes save that point as the *flush line*: every write up to it is deleted.
 //!
 //! # Contract
-//! - OK means that every reachable node has saved the line, and that each was asked for its clock before the line was
-//!   chosen. So every write that any of them acknowledged before the command arrived is deleted, and every write that
-//!   any of them starts after the OK survives.
+//! - Every reachable node is asked for its clock. The line therefore covers every write that any of them has acknowledged,
+//!   and none that they start later.
 //! - For an unreachable node, the line is based on what the others have seen. Its writes that they have are deleted,
-//!   and those that only it has survive. It learns of the line when it returns, like any other change of the cluster
-//!   state.
-//! - If a reachable node does not respond, the flush fails before anything has changed. If a node cannot save the
-//!   line, the line stays in effect on all the others.
+//!   and those that only it has survive. It learns of the line before it [is served](super::resets) again.
+//! - If a reachable node does not respond, no line is drawn. If a node cannot save the line, the line stays in effect on
+//!   all the others.
 //!
 //! Concurrent flushes need no ordering, because their lines are merged.
 
 use super::call::ask;
 use super::driver::Driver;
 use super::peer_table::Peer;
-use super::{Collected, Command, Done, Membership, NotDone, tell_driver};
+use super::{Command, Membership, NotDone};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::DATABASES;
 use crate::dynamo::message::control::{Control, Reached, Refusal};
 use crate::membership::health::LATE_MAX;
 use crate::peer::link::Link;
 use crate::runtime::env::{boxed, spawn};
-use std::sync::Weak;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 
 /// How long a node may take to report its latest writes. The request is repeated until a silent node counts as down.
 const REACH_TIMEOUT: Duration = Duration::from_millis(700);
 
+/// Stored databases and nodes, each with the timestamp up to which that node's writes to that database are deleted.
+pub type FlushLine = Vec<(u8, NodeTag, Hlc)>;
+
 impl Membership {
-    /// Deletes everything written so far to the given databases (bit 0 is database 0). Returns once every reachable
-    /// node has saved the flush.
-    pub async fn flush(&self, databases: u16) -> Result<(), NotDone> {
+    /// Draws the line above everything written so far to the given databases (bit 0 is database 0). This changes nothing.
+    pub async fn draw_flush_line(&self, databases: u16) -> Result<FlushLine, NotDone> {
+        let drawn = self.ask_driver(|done| Command::DrawFlushLine { databases, done }).await;
+        drawn.ok_or_else(NotDone::stopping)?.map_err(NotDone::NothingChanged)
+    }
+
+    /// Deletes the writes up to a line. Returns once every reachable node has saved it.
+    pub async fn flush(&self, line: FlushLine) -> Result<(), NotDone> {
         let unknown = "the node is stopping; the flush may or may not have taken effect";
-        self.change_everywhere(|done| Command::Flush { databases, done }, unknown).await
+        self.change_everywhere(|done| Command::Flush { line, done }, unknown).await
     }
 
     /// The latest timestamp that the node behind a link has issued; `None` if it does not respond.
@@ -49,43 +55,35 @@ impl Membership {
 
 impl Driver {
     /// Asks every reachable node for its latest write timestamps.
-    pub(super) fn begin_flush(&self, databases: u16, done: Done) {
+    pub(super) fn draw_flush_line(&self, databases: u16, done: oneshot::Sender<Result<FlushLine, String>>) {
         if self.state.is_none() {
-            return drop(done.send(Err(NotDone::NothingChanged(Refusal::NoClusterYet.to_string()))));
+            return drop(done.send(Err(Refusal::NoClusterYet.to_string())));
         }
-        let own = (self.me.id.tag(), (self.hooks.reached)(databases));
-        spawn(collect(self.reachable(), databases, own, self.membership.clone(), done));
+        let (members, own) = (self.reachable(), (self.me.id.tag(), (self.hooks.reached)(databases)));
+        spawn(async move { drop(done.send(collect(members, databases, own).await)) });
     }
 
-    /// Builds the flush line from the collected timestamps, and saves it on this node.
-    pub(super) async fn flush(&mut self, databases: u16, collected: Collected) -> Result<(), String> {
-        let answers = collected?;
+    /// Saves a flush line on this node.
+    pub(super) async fn flush(&mut self, line: FlushLine) -> Result<(), String> {
         let mut state = self.state.clone().ok_or(Refusal::NoClusterYet.to_string())?;
-        let wanted = |database: u8| u32::from(databases) >> database.min(16) & 1 == 1;
-        for (node, reached) in answers {
-            let own = (0..DATABASES).map(|database| (database, node, reached.own));
-            state.flush(own.chain(reached.seen).filter(|(database, ..)| wanted(*database)));
-        }
+        state.flush(line);
         self.adopt(state).await.map_err(|refusal| refusal.to_string())
     }
 }
 
-/// Collects the responses of all reachable nodes and sends them to the driver.
-async fn collect(
-    members: Vec<Peer>,
-    databases: u16,
-    own: (NodeTag, Reached),
-    membership: Weak<Membership>,
-    done: Done,
-) {
+/// Builds the line from the responses of all reachable nodes.
+async fn collect(members: Vec<Peer>, databases: u16, own: (NodeTag, Reached)) -> Result<FlushLine, String> {
     let mut tasks = JoinSet::new();
     for member in members {
         tasks.spawn(boxed(ask_reach(member, databases)));
     }
-    let answers = tasks.join_all().await;
-    let collected: Collected = [Ok(own)].into_iter().chain(answers.into_iter().filter_map(Result::transpose)).collect();
-    // If the node is stopping, the caller learns of that when `done` is dropped.
-    tell_driver(&membership, Command::Collected { databases, collected, done }).await;
+    let mut line = FlushLine::new();
+    for response in tasks.join_all().await.into_iter().filter_map(Result::transpose).chain([Ok(own)]) {
+        let (node, reached) = response?;
+        line.extend((0..DATABASES).map(|database| (database, node, reached.own)).chain(reached.seen));
+    }
+    line.retain(|(database, ..)| *database < DATABASES && databases >> database & 1 == 1);
+    Ok(line)
 }
 
 /// Asks a node for the latest write timestamps that it has seen. Returns `None` if it has become unreachable.

@@ -2,9 +2,8 @@
 //! becomes visible once it is saved.
 //!
 //! # Contract
-//! - OK means that every reachable node has saved and applied the swap. An unreachable node learns of it when it
-//!   returns, like any other change of the cluster state. Until then it serves its clients with the mapping that it
-//!   knows.
+//! - OK means that every reachable node has saved and applied the swap. An unreachable node learns of it before
+//!   it [is served](super::resets) again.
 //! - If a node cannot save the swap, it stays in effect on all the others.
 
 use super::driver::Driver;

@@ -158,6 +158,11 @@ impl Node {
         restored.map_err(|error| StartError::of_store(&opened, error))?;
         coordinator.locks.drafts.restore(data_dir.dir(), replica.gc_watermark())?;
         coordinator.participant.detect_reboot(&opened).map_err(|error| StartError::of_store(&opened, error))?;
+        if !coordinator.participant.publish_stored_flushes().await {
+            tracing::error!(
+                "could not save the flush of a committed transaction, so its database still has the old keys; check this node's disk, and restart it"
+            );
+        }
         tasks.push(spawn_supervised("watching requests", coordinator.clone(), |coordinator| async move {
             coordinator.watch().await
         }));

@@ -353,7 +353,15 @@ impl Replica {
         timestamp: &'a mut dyn FnMut(Hlc) -> Option<Hlc>,
     ) -> Editor<'a, Held> {
         let tracks = self.tracks_increments(database);
-        Editor { actor, writer: self.tag, now_ms, timestamp, doubtful: &|_| false, tracks }
+        Editor {
+            actor,
+            writer: self.tag,
+            now_ms,
+            timestamp,
+            doubtful: &|_| false,
+            tracks,
+            revises: self.is_ordered(database),
+        }
     }
 
     /// Fails if a client's context or request ID has grown an object's context beyond the limit.

@@ -180,7 +180,7 @@ fn unready(server: &Server, config: &Config) -> Option<String> {
     let (coordinator, view) = (&server.coordinator, server.coordinator.view());
     let is_crowded = server.clients.count() + server.sentinel_clients.count() >= config.maxclients as usize;
     let refusal = http::not_serving(server)
-        .or(view.is_cut_off().then_some("the node cannot reach a quorum"))
+        .or(server.coordinator.membership().is_cut_off(&view).then_some("the node cannot reach a quorum"))
         .or(coordinator.replica().is_stalled().then_some("the disk has stalled"))
         .or(is_crowded.then_some("the number of clients has reached maxclients"));
     // No other node depends on a single one.

@@ -20,7 +20,7 @@ use super::progress::Progress;
 use super::reply_writer::ReplyWriter;
 use crate::command::observe::phases::Phase;
 use crate::command::run::batch::{self, ClientReply, Presence};
-use crate::command::table::{self, Entry, Found, flag};
+use crate::command::table::{self, Entry, Found};
 use crate::command::{Server, failure};
 use crate::config::Config;
 use crate::coordinator::deliveries::Delivery;
@@ -33,7 +33,7 @@ use crate::runtime::env::{Instant, yield_to_io};
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, NoSpace, Share};
 use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
-use crate::session::client::Client;
+use crate::session::client::{Client, Unblock};
 use crate::session::transaction::Transaction;
 use bytes::{BufMut, BytesMut};
 use std::future::poll_fn;
@@ -139,11 +139,7 @@ fn limits(config: &Config) -> Limits {
 /// Whether a request works on keys or channels, unlike `PING`, `INFO` and the commands of operators.
 fn uses_peers(request: &Request) -> bool {
     let Found::Command(Entry { command, .. }) = table::find(&request.arguments) else { return false };
-    command.is(flag::WRITE | flag::READONLY)
-        || command.key_specifications().next().is_some()
-        || command.runs_script()
-        || command.runs_queue()
-        || command.publishes()
+    command.uses_data() || command.publishes()
 }
 
 /// Fails if the client was killed, or the node is closing its connections.
@@ -373,6 +369,10 @@ impl Connection {
                 () = waiter.woken() => break,
             }
             self.writer.hand_over_all().await?;
+        }
+        // Nil would report a queue as empty that nobody has seen, and workers exit on errors but reconnect after this.
+        if waiter.ended == Some(Unblock::TimedOut) && !waiter.has_blocked() {
+            return Err(Ended::CutOff);
         }
         self.session.waiter = Some(waiter);
         Ok(())

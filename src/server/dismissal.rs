@@ -6,6 +6,7 @@
 //! - Operators can connect afterwards. Such a connection is closed when it uses keys or channels.
 //! - A request that fails because the node is cut off gets no reply, because some workers exit on that error.
 //! - A connection is spared if the node can still meet the quorums of its database or of its `DYN.QUORUM`.
+//!   Fallback nodes count for a connection that has used `DYN.GET`, `DYN.SET` or `DYN.DEL`.
 
 use crate::command::Server;
 use crate::command::run::batch::ClientReply;
@@ -20,7 +21,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The error prefixes that an outage causes. `EXECABORT` and the errors of scripts quote them.
-const OUTAGE_ERRORS: [&str; 4] = ["NOREPLICAS ", "NOQUORUM ", "CLUSTERDOWN ", "BUSY "];
+const OUTAGE_ERRORS: [&str; 5] = ["UNAVAILABLE ", "NOREPLICAS ", "NOQUORUM ", "CLUSTERDOWN ", "BUSY "];
 
 /// Watches the node's quorum for one connection.
 pub(super) struct Dismissal {
@@ -83,20 +84,22 @@ impl Dismissal {
     /// Asks the other nodes whether this one is cut off, because a request can fail before the heartbeats show that.
     pub(super) async fn confirm(&self, scope: Scope) -> bool {
         let view = self.membership.view();
-        !self.membership.confirm_quorum(&[view.main_policy(), policy(&view, scope)]).await
+        !self.membership.confirm_quorum(&[self.membership.main_policy(&view), self.policy(&view, scope)]).await
     }
 
     fn lacks_quorum(&self, scope: Scope) -> bool {
         self.cut_off.as_ref().is_some_and(|cut_off| *cut_off.borrow()) && {
             let view = self.membership.view();
-            !view.reaches_quorum(policy(&view, scope))
+            !view.reaches_quorum(self.policy(&view, scope))
         }
     }
-}
 
-fn policy(view: &View, scope: Scope) -> Policy {
-    let policy = view.policies[usize::from(view.places.databases().stored(scope.database))];
-    Policy { r: scope.r.unwrap_or(policy.r), w: scope.w.unwrap_or(policy.w), ..policy }
+    fn policy(&self, view: &View, scope: Scope) -> Policy {
+        let database = view.places.databases().stored(scope.database);
+        let policy = view.policy(database);
+        let policy = Policy { r: scope.r.unwrap_or(policy.r), w: scope.w.unwrap_or(policy.w), ..policy };
+        if scope.uses_dynamo { policy } else { self.membership.for_redis(view, database, policy) }
+    }
 }
 
 fn is_outage_error(reply: &Reply) -> bool {

@@ -213,7 +213,9 @@ async fn follow_nodes(server: &Server, published: &watch::Sender<Arc<Roster>>) {
     loop {
         let (before, roster) = (published.borrow().clone(), observe(server, &mut probation, origin.elapsed()));
         let drops_node = !roster.0.is_empty() && before.serving().any(|node| !roster.serves(node.id));
-        if roster != *before && (!drops_node || membership.confirm_quorum(&[membership.view().main_policy()]).await) {
+        if roster != *before
+            && (!drops_node || membership.confirm_quorum(&[membership.main_policy(&membership.view())]).await)
+        {
             published.send_replace(Arc::new(roster));
         }
         sleep(POLL_INTERVAL).await;
@@ -222,7 +224,7 @@ async fn follow_nodes(server: &Server, published: &watch::Sender<Arc<Roster>>) {
 
 fn observe(server: &Server, probation: &mut Probation, now: Duration) -> Roster {
     let (view, registers) = (server.coordinator.view(), server.coordinator.registers.get());
-    if server.is_loading() || view.is_cut_off() {
+    if server.is_loading() || server.coordinator.membership().is_cut_off(&view) {
         probation.forget_others(view.own().id);
         probation.observe(view.own().id, false, now);
         return Roster::default();

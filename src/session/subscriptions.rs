@@ -134,6 +134,11 @@ impl<H: Clone> Register<H> {
         }
     }
 
+    /// The subscriber of every subscription.
+    pub fn all(&self) -> impl Iterator<Item = &H> {
+        self.lists.iter().flat_map(|lists| lists.values()).flat_map(BTreeMap::values)
+    }
+
     /// How many clients subscribe to exactly this name.
     pub fn subscribers(&self, kind: Kind, name: &[u8]) -> usize {
         self.lists[kind as usize].get(name).map_or(0, BTreeMap::len)

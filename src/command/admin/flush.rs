@@ -2,7 +2,9 @@
 //!
 //! # Contract
 //! - `OK` means that every reachable node has saved the flush. None of them returns, counts or accepts data that was
-//!   acknowledged before it. Writes that only an unreachable node accepted in the meantime survive.
+//!   acknowledged before it. It needs a majority of every partition's home nodes, unless the database
+//!   is best-effort. A `DYN.SET` that only an unreachable node has accepted survives.
+//! - Inside `MULTI`, a flush takes effect together with the other commands, or not at all.
 //! - A flush always covers a whole database. A cluster client sends it to every master, and each of them flushes the
 //!   whole database. Data acknowledged before the client began is gone after the first flush, and data written in the
 //!   meantime may be removed by a later one.
@@ -33,8 +35,8 @@ pub fn flushall(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
 
 fn flush(context: &mut CommandContext, arguments: &[Bytes], databases: u16) -> Result<Step, Reply> {
     let waits = waits_for_reclaim(&arguments[1..])?;
-    let flushed = context.server.coordinator.clone().flush(databases, waits);
-    Ok(Step::Wait(Box::pin(async move { failure::of_all_nodes(flushed.await, "flush", "flushed") })))
+    let flushed = context.server.coordinator.clone().flush(context.session.caller.clone(), databases, waits);
+    Ok(Step::Wait(Box::pin(async move { failure::of_reset(flushed.await, "flush", "flushed") })))
 }
 
 /// Whether the reply must wait until the disk space is reclaimed.

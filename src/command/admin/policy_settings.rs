@@ -22,7 +22,7 @@ pub fn in_force(coordinator: &Coordinator, index: u8, name: &str) -> Option<Stri
         "dw" => policy.dw.to_string(),
         "sloppy" => if policy.sloppy { "yes" } else { "no" }.to_owned(),
         "conflict" => if policy.conflict == Conflict::Newest { "newest" } else { "siblings" }.to_owned(),
-        "best-effort" => coordinator.best_effort(stored).word().to_owned(),
+        "best-effort" => coordinator.membership().best_effort(stored).word().to_owned(),
         "reads" => {
             let is_leased = view.configuration.ring.quorums[usize::from(stored)].leases_reads;
             if is_leased { Reads::Leased } else { Reads::Quorum }.word().to_owned()

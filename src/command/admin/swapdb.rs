@@ -5,9 +5,8 @@
 //!   siblings, policy and flush history; only the mapping from index to database changes.
 //! - No data moves, so the cost does not depend on the size of the databases. A connection that has selected either
 //!   index sees the other database from its next command on.
-//! - Concurrent swaps all take effect, in the same order on every node, even if they ran on nodes that could not reach
-//!   each other ([`crate::dynamo::gossip::swaps`]). A partitioned node uses the mapping that it knows, so its clients'
-//!   writes go to the database that their index referred to before the swap.
+//! - It needs a majority of every partition's home nodes, unless both databases are best-effort. Concurrent swaps all take
+//!   effect, in the same order on every node ([`crate::dynamo::gossip::swaps`]).
 //! - An error that begins with `NOQUORUM` means that the swap applies on this node and will reach the others. Any other
 //!   error means that nothing changed.
 
@@ -24,8 +23,8 @@ pub fn swapdb(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step,
     if first == second {
         return Ok(done(Reply::Ok));
     }
-    let swapped = context.server.coordinator.clone().swap_databases(first, second);
-    Ok(Step::Wait(Box::pin(async move { failure::of_all_nodes(swapped.await, "swap", "swapped") })))
+    let swapped = context.server.coordinator.clone().swap_databases(context.session.caller.clone(), first, second);
+    Ok(Step::Wait(Box::pin(async move { failure::of_reset(swapped.await, "swap", "swapped") })))
 }
 
 /// Parses both indexes before checking the range of either, as Redis does.

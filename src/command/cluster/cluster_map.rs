@@ -104,7 +104,7 @@ impl ClusterMapCache {
             false => status(node),
         };
         let statuses: NodeStatuses = view.nodes.iter().enumerate().map(status).collect();
-        let (before, is_cut_off) = (self.cluster_map.load_full(), view.is_cut_off());
+        let (before, is_cut_off) = (self.cluster_map.load_full(), membership.is_cut_off(&view));
         if let Some(cluster_map) = &before
             && (cluster_map.is_cut_off, cluster_map.endpoints) == (is_cut_off, endpoints)
             && cluster_map.is_current(&view, &statuses, &registers)

@@ -7,9 +7,6 @@
 //!   ([`leaves_the_database`]).
 //! - A slot that has only just been returned causes no `MOVED`. Nor does `SUNSUBSCRIBE`, because a subscription stays
 //!   on its node when its slot moves.
-//! - [`translate_error`] changes only the error prefix, and only if nothing was changed. The new prefix is
-//!   `CLUSTERDOWN`, which cluster client libraries retry. An uncertain outcome stays `NOQUORUM`. Errors nested in the
-//!   reply to `EXEC` are also left alone, because other commands of the transaction may have been applied.
 
 use super::cluster_map::ClusterMap;
 use crate::command::arguments::{integer, is};
@@ -19,9 +16,6 @@ use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::ClusterSession;
 use bytes::Bytes;
-
-/// The error prefixes for too few replicas: first for standalone clients, then for cluster clients.
-const TOO_FEW: (&str, &str) = ("NOREPLICAS ", "CLUSTERDOWN ");
 
 /// Returns an error if this node must not run the request. A wrong number of arguments is reported elsewhere.
 pub fn refusal(
@@ -81,40 +75,12 @@ pub fn leaves_the_database(arguments: &[Bytes]) -> Option<Reply> {
     copies.then(|| Reply::error("ERR Copying to another database is not allowed in cluster mode"))
 }
 
-/// Translates a reply's error prefix for cluster clients.
-pub fn translate_error(reply: Reply) -> Reply {
-    match reply {
-        Reply::Error(line) => Reply::Error(match line.strip_prefix(TOO_FEW.0) {
-            Some(rest) => format!("{}{rest}", TOO_FEW.1),
-            None => line,
-        }),
-        other => other,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::command::arguments::target::test_support::{arguments, error_line};
     use crate::command::failure;
     use crate::dynamo::message::operation::Failure;
-
-    #[test]
-    fn only_failures_that_changed_nothing_become_clusterdown() {
-        let error_for = |failure| error_line(translate_error(failure::reply(failure)));
-        let too_few = error_for(Failure::NoReplicas { reachable: 1, needed: 2 });
-        assert!(too_few.starts_with("CLUSTERDOWN Not enough good replicas to write. 1 of 2"), "{too_few}");
-        assert!(too_few.contains("nothing was changed"), "{too_few}");
-        for failure in [Failure::WriteUnsure { acknowledged: 1, needed: 2 }, Failure::ForwardLost] {
-            assert!(error_for(failure).starts_with("NOQUORUM "));
-        }
-        let partly =
-            error_line(translate_error(failure::of_another_key(1, "NOREPLICAS Not enough good replicas to write.")));
-        assert!(partly.starts_with("NOQUORUM "), "{partly}");
-        let inside = Reply::Array(vec![Reply::Ok, Reply::error("NOREPLICAS x")]);
-        assert_eq!(translate_error(inside.clone()), inside, "the other commands of an EXEC were applied");
-        assert_eq!(translate_error(Reply::Ok), Reply::Ok);
-    }
 
     #[test]
     fn commands_that_name_another_database_are_rejected() {

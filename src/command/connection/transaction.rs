@@ -12,6 +12,7 @@
 //!   nothing.
 //! - As in Redis, a command that fails inside `EXEC` has an error at its position in the array, and the other commands
 //!   still run.
+//! - `EXEC` is refused if it has a `DYN.*` write, or `SWAPDB` and another write.
 //! - `EXEC` never blocks: a `WAIT` inside it returns the current count.
 //!
 //! # Limitations
@@ -25,6 +26,7 @@ use crate::command::arguments::target::got;
 use crate::command::cluster::redirect;
 use crate::command::run::collection::excerpt;
 use crate::command::step::Step;
+use crate::command::table::{self, Entry, Group, flag};
 use crate::command::{CommandContext, done, failure};
 use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;
@@ -120,12 +122,31 @@ fn to_compare(session: &Session, refuse: impl Fn(&[Request]) -> Option<Reply>) -
     if let Some(refusal) = refuse(transaction.requests()) {
         return Err(refusal);
     }
+    if let Some(reason) = obstacle_to_atomicity(transaction.requests()) {
+        return Err(Reply::error(format!(
+            "EXECABORT Transaction discarded because {reason}; nothing was changed; send it outside MULTI"
+        )));
+    }
     if unsure {
         return Err(Reply::error(
             "EXECABORT Transaction discarded because a WATCH before it failed; nothing was changed; watch again",
         ));
     }
     Ok(watched)
+}
+
+/// Why the commands could not take effect together, if they could not.
+fn obstacle_to_atomicity(queue: &[Request]) -> Option<&'static str> {
+    let (mut swaps, mut writes) = (false, false);
+    for Entry { command, .. } in queue.iter().filter_map(|request| table::find(&request.arguments).entry()) {
+        if command.group == Group::Dynamis && command.is(flag::WRITE) {
+            return Some("a DYN.* write takes no locks, and cannot be part of a transaction");
+        }
+        swaps |= command.swaps_databases();
+        writes |= (command.is(flag::WRITE) && !command.swaps_databases())
+            || (command.runs_script() && !command.is(flag::READONLY));
+    }
+    (swaps && writes).then_some("SWAPDB cannot be undone, and cannot share a transaction with a write")
 }
 
 /// Reads watched keys without borrowing the session. No other command of the connection runs meanwhile.

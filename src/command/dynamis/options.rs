@@ -16,6 +16,7 @@ pub(super) struct GetOptions {
     pub(super) field: Option<Bytes>,
     pub(super) r: Option<u8>,
     pub(super) local: bool,
+    pub(super) deadlines: bool,
 }
 
 impl GetOptions {
@@ -24,6 +25,9 @@ impl GetOptions {
         while let Some(word) = arguments.get(at) {
             if is(word, "LOCAL") {
                 options.local = true;
+                at += 1;
+            } else if is(word, "DEADLINES") {
+                options.deadlines = true;
                 at += 1;
             } else if is(word, "FIELD") {
                 options.field = Some(arguments.get(at + 1).ok_or_else(syntax_error)?.clone());
@@ -36,7 +40,8 @@ impl GetOptions {
             }
         }
         // LOCAL contacts no other replica, so it conflicts with R.
-        if options.local && options.r.is_some() { Err(syntax_error()) } else { Ok(options) }
+        let conflicts = (options.local && options.r.is_some()) || (options.deadlines && options.field.is_some());
+        if conflicts { Err(syntax_error()) } else { Ok(options) }
     }
 }
 

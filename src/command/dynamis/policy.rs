@@ -7,12 +7,12 @@ use crate::command::arguments::{integer, is, parse_integer, quorum, syntax_error
 use crate::command::step::Step;
 use crate::config::{BestEffort, Config, Reads};
 use crate::coordinator::Coordinator;
-use crate::coordinator::best_effort::register_name;
 use crate::domain::key::DATABASES;
 use crate::domain::policy::{Conflict, Policy};
 use crate::domain::ring_config;
 use crate::domain::ring_config::regions::DatabaseKind;
 use crate::dynamo::gossip::registers::Registers;
+use crate::membership::best_effort::register_name;
 use crate::membership::ring_request::RingRequest;
 use crate::membership::{Membership, NotDone};
 use crate::resp::reply::Reply;
@@ -87,7 +87,7 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
     let (stored, coordinator) = (context.session.scope.databases.stored(index), context.server.coordinator.clone());
     let (policy, view) = (configured(context, stored), coordinator.view());
     if arguments.len() == 2 {
-        let mut fields = fields_of(&policy, coordinator.best_effort(stored));
+        let mut fields = fields_of(&policy, coordinator.membership().best_effort(stored));
         if view.has_regions() {
             fields.push(("kind", Reply::text(view.kind(stored).map_or("other", DatabaseKind::word))));
         }

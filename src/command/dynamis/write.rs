@@ -6,7 +6,8 @@
 //!
 //! # Contract
 //! - The returned context covers what the given one covered, and this write.
-//! - A read that fails ends the command only if it needs the key's type or expiry, or is a delete with an `ID`. A
+//! - A delete without a context removes whatever a Redis command would find, so it needs the same majority.
+//! - Any other read that fails ends the command only if it needs the key's type or expiry, or is a delete with an `ID`. A
 //!   string stays writeable, because a retry that misses its first attempt can only add a sibling.
 
 use super::options::WriteOptions;
@@ -54,14 +55,15 @@ impl Write {
         if let Some(token) = &mut self.options.context {
             token.written = token.written.filter(|written| !token.seen.covers(written));
         }
-        let needs_read = !matches!(self.change, Change::Key(..))
+        let deletes_all =
+            self.options.context.is_none() && matches!(self.change, Change::Key(None, _) | Change::Member(_, None));
+        self.target.allows_fallbacks &= !deletes_all;
+        let needs_read = deletes_all
+            || !matches!(self.change, Change::Key(..))
             || self.options.lifetime == Lifetime::Keep
             || (self.options.id.is_some() && matches!(self.change, Change::Key(None, _)));
-        let gains_from_read = match &self.options.context {
-            _ if self.options.id.is_some() => true,
-            Some(token) => token.written.is_some(),
-            None => matches!(self.change, Change::Key(None, _)),
-        };
+        let gains_from_read =
+            self.options.id.is_some() || self.options.context.as_ref().is_some_and(|token| token.written.is_some());
         if !needs_read && !gains_from_read {
             return or_reply(self.kind(None, &Context::new(), 0).map(|kind| self.send(kind, None)));
         }
@@ -147,8 +149,11 @@ impl Write {
         let shown = found.and_then(|found| found.shown(now_ms));
         let (kind, name, value) = match &self.change {
             Change::Key(value, expiry) => {
+                let kept = found.filter(|_| self.options.lifetime == Lifetime::Keep);
+                let expiry = kept.map_or(*expiry, |found| {
+                    latest_deadline(found, |dot| seen.covers(dot) || written == Some(*dot), now_ms)
+                });
                 let basis = match (found, written) {
-                    (None, _) if value.is_none() && !has_context => Basis::Local,
                     (Some(found), _) if value.is_none() && !has_context => {
                         seen.join(&found.context.filtered(|actor, _| !is_request(actor)));
                         Basis::given(seen)
@@ -157,8 +162,6 @@ impl Write {
                     _ if seen.is_empty() => Basis::Nothing,
                     _ => Basis::given(seen),
                 };
-                let kept = found.filter(|_| self.options.lifetime == Lifetime::Keep);
-                let expiry = kept.map_or(*expiry, |found| found.expiry(now_ms));
                 let id = self.options.id.clone().map(Box::new);
                 return Ok(OperationKind::Put(Put { value: value.clone(), expiry, basis, id }));
             }
@@ -214,6 +217,13 @@ impl Write {
             _ => Reply::text(token.encode()),
         }
     }
+}
+
+/// The latest deadline among the values that a write replaces. One that never expires counts as the latest.
+fn latest_deadline(found: &Metadata, is_replaced: impl Fn(&Dot) -> bool, now_ms: u64) -> Option<u64> {
+    let deadlines = found.deadlines();
+    let replaced = found.live(now_ms).filter(|sibling| is_replaced(&sibling.dot));
+    replaced.map(|sibling| deadlines.register(sibling).1).max_by_key(|at_ms| at_ms.unwrap_or(u64::MAX))?
 }
 
 /// Turns the client's last write into an entry of its context, if that covers no other value. A coordinator that has not

@@ -10,6 +10,7 @@
 //! - One `SCAN` call does bounded work. It stops after about `COUNT` live keys, ten times as many keys of any kind, or
 //!   [`STEPS_MAX`] steps, and may return no keys. If a step fails, the call returns the keys found so far, and the next
 //!   call reports the error.
+//! - `KEYS` and `DBSIZE` see all or nothing of each transaction. In a transaction, all four see its earlier writes.
 //! - As in Redis, `KEYS` collects all matches in memory and returns them at once. It fails with `OOM` if they exceed
 //!   the memory limit of a request.
 
@@ -21,6 +22,7 @@ use crate::command::{CommandContext, done, failure};
 use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;
 use crate::coordinator::scan::Scan;
+use crate::domain::allowance::Meter;
 use crate::domain::collection::Kind;
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
@@ -203,18 +205,22 @@ fn whole_scan(context: &CommandContext) -> Scan {
 /// `KEYS pattern`
 pub fn keys(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (scan, pattern) = (whole_scan(context), arguments[1].clone());
-    let is_all = pattern == "*";
-    let meter = Arc::new(Mutex::new(context.allowance().meter()));
+    let allowance = context.allowance();
+    Step::Wait(Box::pin(async move {
+        answer(scan.isolated(|scan| matching_keys(scan, pattern.clone(), allowance.meter())).await, |reply| reply)
+    }))
+}
+
+async fn matching_keys(scan: Scan, pattern: Bytes, meter: Meter) -> Result<Reply, Failure> {
+    let (is_all, meter) = (pattern == "*", Arc::new(Mutex::new(meter)));
     let counted = meter.clone();
     let has_room = move |key: &[u8]| counted.lock().add(key.len() + size_of::<Bytes>() + size_of::<Reply>()).is_ok();
-    let keep = Arc::new(move |key: &[u8]| (is_all || glob::matches(&pattern, key, false)) && has_room(key));
-    Step::Wait(Box::pin(async move {
-        let keys = scan.keys(keep).await;
-        if let Err(refused) = meter.lock().finish() {
-            return refused.into();
-        }
-        answer(keys, |keys| Reply::Array(keys.into_iter().map(Reply::Bulk).collect()))
-    }))
+    let keys =
+        scan.keys(Arc::new(move |key: &[u8]| (is_all || glob::matches(&pattern, key, false)) && has_room(key))).await;
+    if let Err(refused) = meter.lock().finish() {
+        return Ok(refused.into());
+    }
+    Ok(Reply::Array(keys?.into_iter().map(Reply::Bulk).collect()))
 }
 
 /// `RANDOMKEY`: nil when there is none.
@@ -226,7 +232,9 @@ pub fn randomkey(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
 /// `DBSIZE`: the keys of the session's database.
 pub fn dbsize(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
     let scan = whole_scan(context);
-    Step::Wait(Box::pin(async move { answer(scan.count().await, Reply::number) }))
+    Step::Wait(Box::pin(
+        async move { answer(scan.isolated(|scan| async move { scan.count().await }).await, Reply::number) },
+    ))
 }
 
 #[cfg(test)]

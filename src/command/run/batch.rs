@@ -47,10 +47,11 @@ use crate::command::script::cache::LongRun;
 use crate::command::step::{Outcomes, Step, Waiting};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::{CommandContext, ScriptCommands, Server};
+use crate::command::{CommandContext, ScriptCommands, Server, failure};
 use crate::coordinator::deliveries::Delivery;
 use crate::coordinator::request::waits::Times;
 use crate::domain::allowance::{Claim, Refused};
+use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
@@ -86,7 +87,7 @@ pub struct Batched {
     pub delivery: Option<Delivery>,
 }
 
-/// Runs the requests of one read buffer. If `CLIENT PAUSE` or large replies delay a request, it stays in `requests`
+/// Runs the requests of one read buffer. If a pause, a flush or large replies delay a request, it stays in `requests`
 /// together with all later ones, and [`released`] waits until it may run.
 pub async fn run<P: Presence + Sync>(
     server: &Arc<Server>,
@@ -169,6 +170,7 @@ fn run_for_script<'a>(
 
 /// Waits until a delayed request may run. Returns false if the client has disconnected.
 pub async fn released<P: Presence>(server: &Arc<Server>, session: &Session, request: &Request, presence: &P) -> bool {
+    server.coordinator.await_resets().await;
     let writes = may_write(session, request);
     if !server.pause.holds(writes) {
         return !session.client.is_killed();
@@ -190,6 +192,17 @@ pub fn may_write(session: &Session, request: &Request) -> bool {
     let writes = |arguments: &[Bytes]| matches!(table::find(arguments), Found::Command(entry) if changes(entry));
     let queued = session.transaction.iter().flat_map(|transaction| transaction.requests());
     changes(entry) || (entry.command.runs_queue() && queued.into_iter().any(|request| writes(&request.arguments)))
+}
+
+/// See [`failure::with_extent`].
+fn finish_error(server: &Server, session: &Session, line: &mut String) {
+    failure::with_extent(line, session.port_kind == PortKind::ClusterView, || {
+        let (coordinator, database) = (&server.coordinator, session.stored());
+        let (view, policy) =
+            (coordinator.view(), coordinator.session_policy(database, (session.scope.r, session.scope.w)));
+        let policy = Policy { n: view.policy(database).n, ..policy };
+        !view.serves_any_key(coordinator.membership().for_redis(&view, database, policy))
+    });
 }
 
 /// Whether a step may write. A read-only command counts as a write if it is evaluated together with an earlier one.
@@ -312,8 +325,11 @@ impl<'a, P> RequestBatch<'a, P> {
 
     /// Reports the commands that have finished since the last call to the statistics, the slow log and `MONITOR`.
     fn account(&mut self) {
-        if self.session.port_kind == PortKind::ClusterView {
-            self.pending[..self.asked].iter_mut().for_each(PendingReply::translate_for_cluster_view);
+        // An error inside the reply to an `EXEC` is left alone, because other commands of that transaction may have run.
+        for pending_reply in &mut self.pending[..self.asked] {
+            if let Some(Reply::Error(line)) = &mut pending_reply.reply {
+                finish_error(self.server, self.session, line);
+            }
         }
         let took_us = self.timings.read();
         let server = self.server;
@@ -458,7 +474,6 @@ impl<'a, P> RequestBatch<'a, P> {
         let first = self.pending.len();
         self.pending[self.order[number]].children = Some((first, queue.len()));
         let count = queue.len();
-        self.isolation.in_place_from = self.isolation.first_in_place(&queue).map(|at| number + 1 + at);
         self.pending.reserve(count);
         for request in &queue {
             // Its slot was checked when it was queued.
@@ -560,8 +575,10 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         }
         let pause = &self.server.pause;
         let writes = || may_write(self.session, &self.requests[self.order[next]]);
-        let is_full = self.reply_memory.is_full();
-        (is_full || pause.is_on()) && self.can_be_held(next) && (is_full || pause.holds(writes()))
+        let awaits_reset = self.server.coordinator.is_resetting()
+            && self.pending[self.order[next]].found.is_some_and(|entry| entry.command.uses_data());
+        let must_wait = awaits_reset || self.reply_memory.is_full();
+        (must_wait || pause.is_on()) && self.can_be_held(next) && (must_wait || pause.holds(writes()))
     }
 
     fn reads_server_state(&self, next: usize) -> bool {

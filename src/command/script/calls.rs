@@ -17,7 +17,6 @@ use crate::resp::request::Request;
 use crate::runtime::env::Instant;
 use crate::runtime::env::lockstep::block_on;
 use crate::session::{Scope, Session};
-use crate::util::glob;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -51,18 +50,10 @@ pub(super) struct Calls {
     /// The size of a reply that the interpreter is about to copy into its heap.
     incoming_bytes: usize,
     is_read_only: bool,
-    /// Whether earlier requests of the pipeline may have run in the same transaction.
-    follows_others: bool,
 }
 
 impl Calls {
-    pub(super) fn new(
-        server: &Arc<Server>,
-        caller: &Session,
-        open: &Arc<Open>,
-        place: Place,
-        follows_others: bool,
-    ) -> Calls {
+    pub(super) fn new(server: &Arc<Server>, caller: &Session, open: &Arc<Open>, place: Place) -> Calls {
         let mut session = caller.for_script();
         session.read_budget = ReadBudget::new(caller.read_budget.holder.clone());
         if let Place::Thread(..) = place {
@@ -78,15 +69,13 @@ impl Calls {
             tally: Tally::default(),
             incoming_bytes: 0,
             is_read_only: false,
-            follows_others,
         }
     }
 
     /// Resets the session for the job's next script.
-    pub(super) fn begin_script(&mut self, scope: Scope, is_read_only: bool, follows_others: bool) {
+    pub(super) fn begin_script(&mut self, scope: Scope, is_read_only: bool) {
         self.session.scope = scope;
         self.is_read_only = is_read_only;
-        self.follows_others |= follows_others;
         if let Place::Inline(budget) = &mut self.place {
             *budget = Budget::default();
         }
@@ -185,25 +174,6 @@ impl Calls {
             arguments.splice(by..by + 2, [Bytes::from_static(b"alpha")]);
         }
     }
-
-    /// Adjusts the reply of `KEYS`, which scans only the store, to reflect the transaction's writes.
-    fn with_written_keys(&mut self, pattern: &[u8], mut keys: Vec<Reply>) -> Reply {
-        let Place::Thread(runtime, _) = &self.place else { return Reply::Null };
-        let written = block_on(runtime, self.transaction.written_keys()).unwrap_or_default();
-        let matching = written.iter().filter(|key| glob::matches(pattern, key.user_key(), false));
-        let names: Vec<Bytes> = matching
-            .filter(|key| key.database() == self.session.stored())
-            .map(|key| Bytes::copy_from_slice(key.user_key()))
-            .collect();
-        let is_written: foldhash::HashSet<&Bytes> = names.iter().collect();
-        keys.retain(|key| !matches!(key, Reply::Bulk(name) if is_written.contains(name)));
-        for name in names {
-            if self.run(vec![Bytes::from_static(b"exists"), name.clone()]) == Reply::Integer(1) {
-                keys.push(Reply::Bulk(name));
-            }
-        }
-        Reply::Array(keys)
-    }
 }
 
 impl Host for Calls {
@@ -212,25 +182,13 @@ impl Host for Calls {
             Ok(entry) => entry,
             Err(line) => return Reply::error(line),
         };
-        if self.follows_others && entry.command.reads_store() {
-            // The command would miss the writes of the earlier scripts.
-            self.transaction.fail(Failure::Aborted);
-            return Reply::Null;
-        }
         self.session.protocol = if resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
         self.session.changed = None;
         if matches!(entry.command.name, "sort" | "sort_ro") {
             self.sort_deterministically(&mut arguments);
         }
         self.spend(true);
-        if let Some(reply) = self.run_directly(entry, &arguments) {
-            return reply;
-        }
-        let pattern = (entry.name == "keys").then(|| arguments[1].clone());
-        match (self.run(arguments), pattern) {
-            (Reply::Array(keys), Some(pattern)) => self.with_written_keys(&pattern, keys),
-            (reply, _) => reply,
-        }
+        self.run_directly(entry, &arguments).unwrap_or_else(|| self.run(arguments))
     }
 
     fn may_run(&mut self, arguments: &[Bytes]) -> Result<bool, String> {

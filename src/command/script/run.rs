@@ -80,8 +80,6 @@ pub struct Supervisor<'a> {
 struct Attempt {
     /// Whether other transactions or commands are waiting, so that the attempt has to end within [`LONG`].
     must_be_short: bool,
-    /// Whether earlier requests of the pipeline may have run in the same transaction.
-    follows_others: bool,
     growth: Growth,
     /// The number of undeclared keys that the transaction had locked before this attempt.
     locked_undeclared: usize,
@@ -94,7 +92,6 @@ struct Attempt {
 /// An attempt that other commands wait for.
 const SHORT: Attempt = Attempt {
     must_be_short: true,
-    follows_others: false,
     growth: Growth::Gradual,
     locked_undeclared: 0,
     failures: 0,
@@ -153,7 +150,7 @@ impl Supervisor<'_> {
     pub async fn run_without_waiting(self) -> Option<Reply> {
         let (transaction, open) =
             poll_once(self.begin(self.declared_keys(), TransactionKind::Script, Sharing::Never, None, false))?.ok()?;
-        let reply = self.run_inline(&open, SHORT)?.pop()?;
+        let reply = self.run_inline(&open)?.pop()?;
         Some(transaction.commit().await.await.map_or_else(failure::reply, |_| reply))
     }
 
@@ -161,7 +158,7 @@ impl Supervisor<'_> {
     pub async fn run_unlocked(self) -> Option<Reply> {
         let (coordinator, Session { caller, read_budget, .. }) = (&self.server.coordinator, self.session);
         let transaction = coordinator.begin_unlocked(caller, read_budget.holder.clone())?;
-        let reply = self.run_inline(&caller.transaction()?, SHORT)?.pop()?;
+        let reply = self.run_inline(&caller.transaction()?)?.pop()?;
         transaction.confirm().await.then_some(reply).inspect(|_| coordinator.stats.transactions.add(1))
     }
 
@@ -183,7 +180,7 @@ impl Supervisor<'_> {
     async fn run_within(&self, open: &Arc<Open>) -> Result<Vec<Reply>, Interrupted> {
         if open.kind == TransactionKind::OptimisticScripts {
             // If this fails, the commands of the pipeline run separately.
-            return self.run_once(open, Attempt { follows_others: true, ..SHORT }).await;
+            return self.run_once(open, SHORT).await;
         }
         let attempt = Attempt { must_be_short: false, growth: Growth::Reserved(0), ..SHORT };
         let mut failures = 0;
@@ -249,6 +246,7 @@ impl Supervisor<'_> {
             writes: true,
             writes_stream,
             may_repeat: kind == TransactionKind::OptimisticScripts,
+            resets: 0,
             sharing,
             first_attempt,
             holder: self.session.read_budget.holder.clone(),
@@ -374,7 +372,7 @@ impl Supervisor<'_> {
     /// has failed or its speculation has.
     async fn run_once(&self, open: &Arc<Open>, attempt: Attempt) -> Result<Vec<Reply>, Interrupted> {
         let savepoint = open.savepoint();
-        let ran = match savepoint.and_then(|_| self.run_inline(open, attempt)) {
+        let ran = match savepoint.and_then(|_| self.run_inline(open)) {
             Some(replies) => Ok(replies),
             None => {
                 if let Some(savepoint) = savepoint {
@@ -390,11 +388,11 @@ impl Supervisor<'_> {
     }
 
     /// Returns `None` if the scripts need a thread. The caller then has to roll the transaction back, or drop it.
-    fn run_inline(&self, open: &Arc<Open>, attempt: Attempt) -> Option<Vec<Reply>> {
+    fn run_inline(&self, open: &Arc<Open>) -> Option<Vec<Reply>> {
         self.invocations.iter().all(Invocation::may_run_inline).then_some(())?;
         inline::run(open.footprint.limit(), |interpreter| {
             let place = Place::Inline(Budget::default());
-            let calls = Calls::new(self.server, self.session, open, place, attempt.follows_others);
+            let calls = Calls::new(self.server, self.session, open, place);
             run_job(interpreter, calls, self.invocations).ok()
         })?
     }
@@ -402,7 +400,7 @@ impl Supervisor<'_> {
     async fn run_on_thread(&self, open: &Arc<Open>, attempt: Attempt) -> Result<Vec<Reply>, Interrupted> {
         let (server, invocations) = (self.server, self.invocations.to_vec());
         let place = Place::Thread(Handle::current(), Heap::new(attempt.growth));
-        let calls = Calls::new(server, self.session, open, place, attempt.follows_others);
+        let calls = Calls::new(server, self.session, open, place);
         let mut running =
             pin!(server.scripts.threads.run(move |interpreter| run_job(interpreter, calls, &invocations)));
         let (mut long_run, mut elapsed) = (None::<Arc<LongRun>>, Duration::ZERO);
@@ -478,7 +476,7 @@ fn run_job(interpreter: &mut Interpreter, calls: Calls, invocations: &[Invocatio
     let (started, mut took, mut bytes) = (env::Instant::now(), Duration::ZERO, 0);
     let mut replies = Vec::with_capacity(invocations.len());
     for Invocation { script, function, request, keys, is_read_only } in invocations {
-        host.borrow_mut().begin_script(scope, *is_read_only, !replies.is_empty());
+        host.borrow_mut().begin_script(scope, *is_read_only);
         let (keys, arguments) = request[FIRST_KEY..].split_at(*keys);
         let ended = match function {
             Some(function) => interpreter.call((script, &function.name), [keys, arguments], is_resp3, host.clone()),

@@ -56,7 +56,6 @@ pub const fn command(name: &'static str, arity: i8, flags: u16, group: Group) ->
         conditional: None,
         blind: None,
         has_steps: None,
-        replaces_all: None,
         is_random: false,
         is_signal: false,
     }
@@ -184,10 +183,6 @@ impl Command {
 
     pub const fn has_steps_if(self, test: RequestTest) -> Command {
         Command { has_steps: Some(test), ..self }
-    }
-
-    pub const fn replaces_all_if(self, test: RequestTest) -> Command {
-        Command { replaces_all: Some(test), ..self }
     }
 
     pub const fn random(self) -> Command {

@@ -25,7 +25,13 @@ pub(super) const COMMANDS: &[Command] = &[
         .one_key(&["RO", "access"])
         .categories(&["string"])
         .help(SINCE, "Returns all siblings of a key and their causal context.")
-        .takes_arguments(&[KEY, FIELD, R, token("local", "LOCAL").optional()]),
+        .takes_arguments(&[
+            KEY,
+            FIELD,
+            R,
+            token("local", "LOCAL").optional(),
+            token("deadlines", "DEADLINES").optional(),
+        ]),
     command("dyn.set", -3, WRITE | DENYOOM, Group::Dynamis)
         .emits(b'$', "set")
         .one_key(&["OW", "update"])

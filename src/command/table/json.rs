@@ -66,7 +66,6 @@ pub(super) const COMMANDS: &[Command] = &[
             PATH.optional().multiple(),
         ]),
     json("json.mset", -4, WRITE | DENYOOM, |call, keys| run(call, keys, write::mset))
-        .replaces_all_if(|arguments| arguments.iter().skip(2).step_by(3).all(|path| path == "$" || path == "."))
         .keys(-1, 3, &["RW", "access", "update"])
         .emits(b'd', "json.mset")
         .help("2.6.0", "Sets JSON values in several keys atomically.")

@@ -88,8 +88,6 @@ pub struct Command {
     pub blind: Option<RequestTest>,
     /// Recognizes the requests that read and write in separate steps, and so need locks even on a single node.
     pub has_steps: Option<RequestTest>,
-    /// Recognizes the requests on several keys that replace each without reading any.
-    pub replaces_all: Option<RequestTest>,
     /// Whether its evaluator needs random numbers.
     pub is_random: bool,
     /// Whether workers wait for its write, which therefore must not overtake earlier writes in its pipeline.
@@ -139,9 +137,7 @@ impl Command {
         } else if self.multi_key == MultiKey::OneRound && (!writes || is_single_node()) {
             None
         } else if self.has_several_keys(arguments) {
-            let replaces_all = self.replaces_all.is_some_and(|test| test(arguments));
-            let computes = writes && self.multi_key != MultiKey::OneRound && !replaces_all;
-            Some(if computes { TransactionKind::ComputedWrites } else { TransactionKind::MultiKey })
+            Some(TransactionKind::MultiKey)
         } else {
             self.uses_further_keys(arguments).then_some(TransactionKind::MultiKey)
         }
@@ -266,12 +262,17 @@ impl Command {
             && !matches!(self.name, "asking" | "readonly" | "readwrite" | "dyn.quorum")
     }
 
-    /// Whether it may read the store directly, and so miss the writes in a transaction's workspace.
-    pub fn reads_store(&self) -> bool {
-        self.reads_server_state() && self.group != Group::Scripting && self.name != "time"
+    /// Whether it reads or writes keys, or runs commands that may.
+    pub fn uses_data(&self) -> bool {
+        self.is(flag::WRITE | flag::READONLY) || self.keys[0].is_some() || self.runs_queue()
     }
 
-    /// Whether it may change the store directly, instead of a transaction's workspace.
+    /// Whether it is `FLUSHDB` or `FLUSHALL`.
+    pub fn flushes(&self) -> bool {
+        self.is(flag::WRITE) && matches!(self.name, "flushdb" | "flushall")
+    }
+
+    /// Whether it may change the store in ways that a script could not undo.
     pub fn writes_store(&self) -> bool {
         self.group == Group::Dynamis || (self.reads_server_state() && self.is(flag::WRITE))
     }

@@ -3,6 +3,7 @@
 use crate::coordinator::Coordinator;
 use crate::coordinator::peers::Peers;
 use crate::coordinator::request::placement;
+use crate::coordinator::transaction::admission::Access;
 use crate::coordinator::transaction::locks::Pass;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -34,18 +35,19 @@ pub fn replicate_when_unlocked(
     coordinator: Arc<Coordinator>,
     from: NodeTag,
     requests: Vec<data::Request>,
-    only_reads: bool,
+    access: Access,
     mut answer: Responder,
 ) {
-    let keys = Vec::from_iter(uncompared(&coordinator, &requests, !only_reads).map(|at| requests[at].key().clone()));
+    let keys =
+        Vec::from_iter(uncompared(&coordinator, &requests, !access.only_reads).map(|at| requests[at].key().clone()));
     if keys.is_empty() {
-        return wait_for_locks(coordinator, from, requests, only_reads, answer);
+        return wait_for_locks(coordinator, from, requests, access, answer);
     }
     let epoch = coordinator.replica.in_flight.enter();
     spawn(async move {
         let _epoch = epoch;
         answer.with_progress(coordinator.participant.compare(&keys)).await;
-        wait_for_locks(coordinator, from, requests, only_reads, answer);
+        wait_for_locks(coordinator, from, requests, access, answer);
     });
 }
 
@@ -62,21 +64,21 @@ fn wait_for_locks(
     coordinator: Arc<Coordinator>,
     from: NodeTag,
     requests: Vec<data::Request>,
-    only_reads: bool,
+    access: Access,
     mut answer: Responder,
 ) {
     let keys = || requests.iter().filter(waits).map(data::Request::key);
-    if let Some(_pass) = coordinator.try_pass(coordinator.tokens(from, keys()), || only_reads) {
+    if let Some(_pass) = coordinator.try_pass(coordinator.tokens(from, keys()), || access.only_reads) {
         return replicate(&coordinator, requests, true, answer);
     }
     let (epoch, keys) = (coordinator.replica.in_flight.enter(), keys().cloned().collect());
     spawn(async move {
         let _epoch = epoch;
-        match answer.with_progress(coordinator.wait_for_pass(from, keys, only_reads)).await {
+        match answer.with_progress(coordinator.wait_for_pass(from, keys, access)).await {
             Ok(_pass) => replicate(&coordinator, requests, true, answer),
             // Only the locked keys fail. The frame may also carry writes of other keys.
             Err(_) => replicate_admitted(&coordinator, requests, answer, |request| {
-                try_pass(&coordinator, from, request, only_reads)
+                try_pass(&coordinator, from, request, access.only_reads)
             }),
         }
     });

@@ -116,10 +116,7 @@ impl BusyKeys {
     ) -> Result<Member, (Operation, Round<'_>)> {
         let mut keys = self.0.lock();
         let busy = keys.entry(operation.key.clone()).or_default();
-        // During a failure, a write that merges must not be refused together with one that does not.
         if let Some(group) = busy.group.as_mut().filter(|group| group.members.len() < MEMBERS_MAX)
-            && group.operation.kind.merges() == operation.kind.merges()
-            && group.operation.kind.needs_majority() == operation.kind.needs_majority()
             && let Some(part) = group.operation.absorb(&mut operation)
         {
             let (member, ran) = oneshot::channel();

@@ -47,6 +47,12 @@ impl Ctx<'_> {
         self.read_budget.is_some_and(|read_budget| read_budget.holder.lane() == Lane::Forwarded)
     }
 
+    /// Whether an operation is a `SET` that stays available without a read quorum. A version that it has not seen then
+    /// becomes a sibling.
+    pub fn may_overwrite_unread(&self, operation: &Operation, policy: Policy) -> bool {
+        operation.kind.overwrites() && !self.coordinator.needs_majority(self.view, operation, policy)
+    }
+
     /// Whether this node's copy may contain a write that is not on a quorum yet. `agreed` is a state that a quorum had.
     pub fn needs_confirming(&self, key: &StorageKey, policy: Policy, agreed: Option<Digest>) -> bool {
         let own = || self.coordinator.replica.summary_as_home(key);

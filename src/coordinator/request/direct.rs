@@ -6,7 +6,7 @@
 //! # Contract
 //! - The write is evaluated under its key's lock, and never while the key has an open draft.
 //! - It is visible at once, and may take effect even if it misses its quorum. Redis writes with majority quorums therefore
-//!   take this route only if they merge and the key has lost its majority.
+//!   take this route only in a best-effort database, once their key has lost its majority.
 
 pub mod local;
 
@@ -55,12 +55,11 @@ pub struct Unreplicated {
 
 impl Dispatch<'_> {
     /// Starts the quorum read on which a write depends.
-    pub(super) fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, mut readers: Readers) -> Op {
+    pub(super) fn read_first(&mut self, at: u32, operation: Operation, policy: Policy, readers: Readers) -> Op {
         self.ctx.coordinator.stats.direct_writes.add(1);
         let kind = &operation.kind;
         let compares_metadata = kind.overwrites() || kind.updates().is_some();
         let needs_values = !compares_metadata || readers.reads_whole || self.uses_index(&operation, policy.n);
-        readers.allows_fallbacks = kind.merges();
         let (key, purpose) = (operation.key.clone(), Purpose::Write(Box::new(operation)));
 
         let op = match needs_values {
@@ -72,7 +71,7 @@ impl Dispatch<'_> {
 
     /// Like [`Dispatch::read_first`], but reads all values, even those of a paged collection.
     pub(super) fn read_whole_first(&mut self, at: u32, operation: Operation, policy: Policy) -> Op {
-        let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
+        let candidates = candidates(self.ctx.view, &operation.key, policy, &[]);
         self.read_first(at, operation, policy, Readers { candidates, reads_whole: true, ..Readers::default() })
     }
 
@@ -93,9 +92,7 @@ impl Dispatch<'_> {
             return self.block(Op::postponed(operation));
         }
         self.ctx.coordinator.stats.puts.add(operation.kind.counts_as_write().into());
-        let mut wanted = wanted(self.ctx.view, &operation.key, policy, operation.w);
-        // Fallback nodes may count only toward the copies beyond a majority.
-        wanted.sloppy &= policy.w > policy.n / 2 + 1 || !coordinator.needs_majority(&operation, policy);
+        let wanted = wanted(self.ctx.view, &operation.key, policy, operation.w);
         wanted.avoid_full_links(&mut candidates, |node| has_full_link(self.ctx.view, node));
         let me = self.ctx.view.me as u16;
         let key = operation.key.clone();
@@ -153,11 +150,10 @@ impl Dispatch<'_> {
         let spares_fallbacks = acknowledged >= policy.w && coordinator.replica.paged_bytes(&key) > hinted_bytes_max();
         // The node that has refused may hold a version that hides this one, so no fallback node may count in its place.
         let is_contested = is_unchecked && votes.count(Vote::Refused) > 0;
-        let wanted = put::Wanted {
-            sloppy: policy.sloppy && !spares_fallbacks && !is_contested,
-            ..wanted(view, &key, policy, None)
-        };
-        let mut candidates = candidates(view, &key, policy.n, &[]);
+        let policy = coordinator.membership().for_redis(view, key.database(), policy);
+        let mut wanted = wanted(view, &key, policy, None);
+        wanted.sloppy &= !spares_fallbacks && !is_contested;
+        let mut candidates = candidates(view, &key, policy, &[]);
         wanted.avoid_full_links(&mut candidates, |node| has_full_link(view, node));
         let Ok((mut machine, mut sends)) = put::Put::start(me, candidates, wanted) else {
             let homes = homes(view, &key, view.policy_of(&key).n);

@@ -64,6 +64,8 @@ pub struct Routes {
     pub may_draft: bool,
     /// Whether they may run as transactions.
     pub may_lock: bool,
+    /// Whether the batch's reads leave expired values alone, because no client sees their results.
+    pub keeps_expired: bool,
     /// Whether they were forwarded, and have to be claimed before they take any other route.
     pub needs_records: bool,
     /// See [`Ctx::is_shared`].

@@ -62,6 +62,8 @@ pub struct InFlightBatch {
     pub(super) ticket: Option<Arc<Ticket>>,
     /// Whether all the batch's operations are reads, which wait only for transactions that have voted.
     only_reads: bool,
+    /// Whether all its operations [may go ahead](Coordinator::may_overtake) of a transaction that cannot be decided.
+    may_overtake: bool,
     /// See [`Ctx::is_shared`].
     is_shared: bool,
     /// Whether the batch reads a whole collection or writes a value that is too large to handle on a link's task, where
@@ -160,6 +162,7 @@ impl InFlightBatch {
             frozen_ms: caller.frozen_ms,
         });
         dispatch.routes = routes;
+        let may_overtake = operations.iter().all(|operation| coordinator.may_overtake(&view, operation));
         if routes.may_draft {
             let unfit = operations.iter().filter(|operation| !fits_draft(&view, operation));
             dispatch.order.undrafted.extend(unfit.map(|operation| operation.key.token()));
@@ -227,6 +230,7 @@ impl InFlightBatch {
             frozen_ms: caller.frozen_ms,
             ticket: caller.ticket.cloned(),
             only_reads,
+            may_overtake,
             is_shared: routes.is_shared,
             reads_long,
             read_budget: caller.read_budget.cloned(),
@@ -502,6 +506,7 @@ impl InFlightBatch {
             holds_locks: false,
             frozen_ms: None,
             ticket: None,
+            may_overtake: false,
             only_reads: false,
             is_shared: false,
             reads_long: false,

@@ -14,7 +14,7 @@ use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
-use crate::dynamo::plain_write::attempts::Event;
+use crate::dynamo::plain_write::attempts::{Event, Need};
 use crate::dynamo::quorum::{Verdict, put};
 use crate::replica::write::Stored;
 use crate::storage::commit::unsynced::NotSynced;
@@ -307,6 +307,21 @@ impl Op {
             Outcome::Got(object) => ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), object),
             Outcome::GotMetadata(head) => ctx.coordinator.replica.drop_flushed_siblings(self.key.database(), head),
             _ => {}
+        }
+        // The other coordinator's clock may be behind this node's.
+        let has_expired = |read: &mut Box<Operation>| {
+            read.local.deletes_expired
+                && match &outcome {
+                    Outcome::Got(object) => object.has_expired_value(ctx.now_ms()),
+                    Outcome::GotMetadata(head) => head.has_expired_value(ctx.now_ms()),
+                    _ => false,
+                }
+        };
+        if let OpState::Forwarded { operation, .. } = &mut self.state
+            && let Some(read) = operation.take_if(has_expired)
+        {
+            (self.ended, self.decided) = (Some(Ended::Again(read, Event::Needs(Need::Transaction))), true);
+            return;
         }
         let is_read = match &self.state {
             OpState::Forwarded { operation, .. } => {

@@ -46,8 +46,8 @@ pub enum Next {
     Answer(Option<Object>, u64),
     /// Return this outcome once a quorum has the state that it was computed from.
     Confirm(Outcome),
-    /// Start over after a pause, because the read has reached too few home nodes.
-    Wait,
+    /// The read has found an expired value, and runs again as a transaction that deletes it.
+    DeleteExpired,
 }
 
 /// A write that a replica has refused, because its timestamp is not above that replica's watermark.

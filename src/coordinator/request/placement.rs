@@ -27,7 +27,7 @@ use crate::dynamo::quorum::latency::rank;
 use crate::dynamo::quorum::{Candidate, Candidates, put};
 use crate::dynamo::standing::Standing;
 use crate::dynamo::transaction::homes::{Nodes, majority, voters};
-use crate::membership::view::View;
+use crate::membership::view::{Node, View};
 use smallvec::SmallVec;
 
 /// The maximum number of fallback nodes for one request. More would be needed only if all of these failed during it.
@@ -102,16 +102,17 @@ pub fn with_r(policy: Policy, r: Option<u8>) -> Policy {
 }
 
 /// The thresholds of a write in the ring that serves reads, and in the other ring during a change. `policy` comes from
-/// [`policy`].
+/// [`policy`], and is sloppy only if fallback nodes count toward a majority.
 pub fn wanted(view: &View, key: &StorageKey, policy: Policy, w: Option<u8>) -> put::Wanted {
     let needs = |policy: Policy| put::Thresholds { n: policy.n, w: policy.w };
-    let (sync, sloppy) = (policy.dw > 0, policy.sloppy);
-    let wanted = put::Wanted { needs: needs(policy), other: None, sync, sloppy, has_dead_home: false };
+    let (sync, sloppy, counts_fallbacks) = (policy.dw > 0, view.policy_of(key).sloppy, policy.sloppy);
+    let fallbacks_max = if counts_fallbacks { u8::MAX } else { policy.w.saturating_sub(policy.n / 2 + 1) };
+    let wanted = put::Wanted { needs: needs(policy), other: None, sync, sloppy, fallbacks_max, has_dead_home: false };
     let Some(other) = view.other.as_ref().filter(|_| !is_broken(Mutation::WriteToOneRing)) else { return wanted };
     let (partition, mut has_dead_home) = (view.partition_of(key), false);
     let mut needs_in = |ring: &Ring, policy: Policy| {
-        let remaining = remaining(view, ring, ring.homes(partition, policy.n.into()).iter().copied(), policy.sloppy);
-        has_dead_home |= remaining.is_some();
+        let remaining = remaining(view, ring, ring.homes(partition, policy.n.into()).iter().copied(), counts_fallbacks);
+        has_dead_home |= remaining.is_some() && counts_fallbacks;
         let w = policy.w.min(policy.n).min(remaining.unwrap_or(u8::MAX));
         needs(Policy { w, ..policy })
     };
@@ -234,10 +235,17 @@ pub fn homes_at(view: &View, (token, database): (Token, u8), n: u8) -> impl Iter
     (0..all.len().min(n.into())).map(move |at| voters.as_deref().unwrap_or(all)[at])
 }
 
-/// Whether a peer confirms that too many of the key's home nodes are down or cut off to leave a majority. Until then, a
-/// node that reaches no majority has to assume that the fault is its own, and must not let fallback nodes stand in.
-pub fn has_lost_majority(view: &View, key: &StorageKey, n: u8) -> bool {
-    homes(view, key, n).filter(|node| !view.node(*node).standing().is_lost()).count() < majority(n.into())
+/// Whether this node reaches no majority of the key's home nodes, but no peer confirms that they are down or cut off. The
+/// fault is then probably this node's own and brief, as when it has just started.
+pub fn may_regain_majority(view: &View, key: &StorageKey, n: u8) -> bool {
+    let has_majority =
+        |test: fn(&Node) -> bool| homes(view, key, n).filter(|at| test(view.node(*at))).count() >= majority(n.into());
+    !has_majority(Node::is_reachable) && has_majority(|node| !node.standing().is_lost()) && hears_a_peer(view)
+}
+
+/// Whether any other node responds to heartbeats.
+pub fn hears_a_peer(view: &View) -> bool {
+    view.nodes.iter().any(|node| node.link.is_some() && node.standing().is_heard())
 }
 
 /// The nodes that this one cannot hear, and that vote on none of these keys (each a token and a database). If only this
@@ -304,14 +312,19 @@ fn is_reachable(view: &View, node: u16, avoid: &[NodeTag]) -> bool {
     !avoid.contains(&node.tag) && node.is_reachable()
 }
 
-/// The nodes that may take part in a request for a key that has `n` home nodes, in preference order. This node is among
+/// The nodes that may take part in a request for a key, in preference order. This node is among
 /// them, unless it is in no ring. `avoid` lists the nodes that have just refused the request.
-pub fn candidates(view: &View, key: &StorageKey, n: u8, avoid: &[NodeTag]) -> Candidates {
-    candidates_in(view, (view.partition_of(key), key.database()), n, avoid)
+pub fn candidates(view: &View, key: &StorageKey, policy: Policy, avoid: &[NodeTag]) -> Candidates {
+    candidates_in(view, (view.partition_of(key), key.database()), policy, avoid)
 }
 
 /// The [`candidates`] for all keys of a database in one partition.
-pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8, avoid: &[NodeTag]) -> Candidates {
+pub fn candidates_in(
+    view: &View,
+    (partition, database): (Partition, u8),
+    policy: Policy,
+    avoid: &[NodeTag],
+) -> Candidates {
     let (me, homes) = (view.me as u16, usize::from(view.policy(database).n));
     let reachable = |node: u16| node == me || is_reachable(view, node, avoid);
     let listed = view.ring.preference(partition).iter().take(homes + FALLBACKS_MAX).copied().enumerate();
@@ -329,19 +342,24 @@ pub fn candidates_in(view: &View, (partition, database): (Partition, u8), n: u8,
         }
     }
     if view.has_regions() {
-        localize(view, (partition, database), n, &mut candidates);
+        localize(view, (partition, database), policy, &mut candidates);
     }
     candidates
 }
 
 /// Marks the distant candidates and the learners, and puts the local nodes of each role first.
-fn localize(view: &View, (partition, database): (Partition, u8), n: u8, candidates: &mut Candidates) {
+fn localize(
+    view: &View,
+    (partition, database): (Partition, u8),
+    Policy { n, sloppy, .. }: Policy,
+    candidates: &mut Candidates,
+) {
     let voters_in = |ring: &Ring, policy: Policy, count: u8| {
         let homes = ring.homes(partition, policy.n.into());
         let voters = own_voters(view, homes, count);
         let left = voters.iter().filter(|node| !view.node(**node).standing().is_lost()).count();
         // As in a partition, other nodes then stand in. Learners have the data, which fallback nodes lack.
-        if left < usize::from(policy.r.max(policy.w)) { Nodes::from_slice(homes) } else { voters }
+        if sloppy && left < usize::from(policy.r.max(policy.w)) { Nodes::from_slice(homes) } else { voters }
     };
     let read = voters_in(&view.ring, view.policy(database), n);
     let other = view.other.as_ref().map_or_else(Nodes::new, |other| {

@@ -14,7 +14,7 @@
 //! |---|---|
 //! | [`Commit::Locked`] | is on a key with an operation that is [too large](locked_for_size) for a round |
 //! | [`Commit::Voted`] | [fits a draft](fits_draft), as do all operations of the batch on its key, and none has been refused |
-//! | [`Commit::Locked`] | is a Redis write with majority quorums, apart from the [exceptions](needs_transaction) |
+//! | [`Commit::Locked`] | is a Redis write with majority quorums, unless its database is best-effort and its key has lost its majority |
 //! | [`Commit::Direct`] | is any other. If it was forwarded and its origin expects a record, it is [claimed](Plan::Claim) first |
 
 use super::placement::{
@@ -37,8 +37,10 @@ pub struct KeyFacts {
     pub first_home: Option<u16>,
     /// Whether the operation is to run on a draft, unless it has to go to another node.
     pub uses_draft: bool,
-    /// Present if the write gets no draft or a draft may not be enough, and its caller is able to run a transaction.
-    pub majority: Option<MajorityFacts>,
+    /// Whether the write gets no draft, and is able to run as a transaction.
+    pub may_lock: bool,
+    /// Whether only home nodes count toward the operation's quorums.
+    pub needs_homes: bool,
     /// Whether the operation is a forwarded write that its origin may repeat unless it finds a record.
     pub needs_record: bool,
     /// Whether an earlier `SET` of the batch has just read the key from a quorum.
@@ -53,20 +55,6 @@ pub struct KeyFacts {
     pub is_unable: bool,
     /// Whether [`Plan::ReadLocal`] has failed.
     pub local_read_failed: bool,
-}
-
-/// What this node knows about the majority that would decide a write.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct MajorityFacts {
-    /// Whether the write has to be refused without a majority, because it computes from the old value.
-    pub is_required: bool,
-    /// Whether the key's majority is lost, or the key is locked by a transaction whose majority is.
-    pub is_lost: bool,
-    /// Whether the key's database is regional, so that a transaction would wait for other regions.
-    pub is_regional: bool,
-    /// Whether the database is regional, and leases cannot order the write: a home node in this region grants none or
-    /// has refused it, or this node has lost power, so that a transaction may go ahead without reading its copy.
-    pub needs_locks: bool,
 }
 
 /// How an operation runs.
@@ -111,8 +99,10 @@ pub enum Source {
 pub struct Readers {
     /// The nodes that may be asked.
     pub candidates: Candidates,
-    /// Whether fallback nodes alone may answer.
+    /// Whether the read is that of a `DYN.*` command.
     pub allows_fallbacks: bool,
+    /// See [`LocalOptions::deletes_expired`](crate::dynamo::message::operation::LocalOptions::deletes_expired).
+    pub deletes_expired: bool,
     /// Whether a string may be returned [undecoded](crate::dynamo::message::operation::Outcome::Packed).
     pub takes_packed: bool,
     /// Whether a replica with a large value should have the read forwarded to it rather than send the value.
@@ -128,11 +118,15 @@ pub struct Readers {
 /// Plans an operation. `avoid` lists the nodes that have just refused it.
 pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: Forwarding, avoid: &[NodeTag]) -> Plan {
     let (key, policy, me) = (&operation.key, policy(view, operation), view.me as u16);
+    let policy = Policy { sloppy: policy.sloppy && !facts.needs_homes, ..policy };
     let is_read = operation.kind.is_read();
     let first = facts.first_home;
-    let is_locked = facts.majority.is_some_and(|majority| needs_transaction(operation, policy, majority));
+    let is_locked = facts.may_lock
+        && is_unconditional_write(&operation.kind)
+        && !operation.local.is_direct
+        && policy.uses_majorities();
     match first.or(facts.followed).filter(|node| *node != me) {
-        None if facts.uses_draft && !is_locked => return Plan::Commit(Commit::Voted),
+        None if facts.uses_draft => return Plan::Commit(Commit::Voted),
         Some(node) if !facts.needs_record => return Plan::Forward(node),
         // A transaction is safe on any node, so a request with a record needs no second forward.
         _ if is_locked => return Plan::Commit(Commit::Locked),
@@ -166,12 +160,13 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
     {
         return Plan::Forward(node);
     }
-    let candidates = candidates(view, key, policy.n, if asks_all_homes { &[] } else { avoid });
+    let candidates = candidates(view, key, policy, if asks_all_homes { &[] } else { avoid });
     match &operation.kind {
         _ if is_read => Plan::Read(Readers {
             candidates,
             allows_fallbacks: operation.local.allows_fallbacks,
             takes_packed: operation.local.takes_packed,
+            deletes_expired: operation.local.deletes_expired,
             may_forward: may_leave && counts_here,
             if_behind,
             ..Readers::default()
@@ -186,18 +181,6 @@ pub fn plan(operation: &Operation, facts: KeyFacts, view: &View, forwarding: For
             Plan::Commit(Commit::Direct(candidates, Source::Only))
         }
         _ => Plan::Commit(Commit::Direct(candidates, Source::Quorum)),
-    }
-}
-
-/// Whether a write without a draft runs as a transaction. The exceptions are writes that merge in a network partition,
-/// and regional writes that the leases already order or whose transaction could not reach the other regions.
-fn needs_transaction(operation: &Operation, policy: Policy, majority: MajorityFacts) -> bool {
-    match majority {
-        _ if !is_unconditional_write(&operation.kind) || operation.local.is_direct || !policy.uses_majorities() => {
-            false
-        }
-        MajorityFacts { is_regional: true, needs_locks, is_lost, .. } => needs_locks && !is_lost,
-        MajorityFacts { is_required, is_lost, .. } => is_required || !is_lost,
     }
 }
 

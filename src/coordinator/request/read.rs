@@ -5,7 +5,7 @@ pub mod validated;
 use super::dispatch::Dispatch;
 use super::op::{Op, OpState};
 use super::outbound::{Next, Ready};
-use super::placement::{candidates, is_home, policy, read_quorum, readable, typical_us};
+use super::placement::{candidates, is_home, read_quorum, readable, typical_us};
 use super::plan::Readers;
 use super::read_op::{Purpose, ReadOp, ReadValue};
 use crate::domain::causality::Hlc;
@@ -17,7 +17,7 @@ use crate::domain::object::summary::Summary;
 use crate::domain::object::value::Length;
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data::ONE_OF_SEVERAL;
-use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{LocalOptions, Operation, OperationKind, Outcome};
 use crate::dynamo::quorum::get;
 use bytes::Bytes;
 use std::time::Duration;
@@ -74,10 +74,10 @@ impl Dispatch<'_> {
         key: StorageKey,
         purpose: Purpose,
         policy: Policy,
-        allows_fallbacks: bool,
+        LocalOptions { allows_fallbacks, deletes_expired, .. }: LocalOptions,
     ) -> Op {
-        let candidates = candidates(self.ctx.view, &key, policy.n, &[]);
-        let readers = Readers { candidates, allows_fallbacks, ..Readers::default() };
+        let candidates = candidates(self.ctx.view, &key, policy, &[]);
+        let readers = Readers { candidates, allows_fallbacks, deletes_expired, ..Readers::default() };
         self.begin_get::<Bytes>(at, key, purpose, policy, readers)
     }
 
@@ -90,13 +90,13 @@ impl Dispatch<'_> {
             // The whole collection would have to be sent here.
             return None;
         }
-        let policy = policy(self.ctx.view, operation);
+        let policy = self.ctx.coordinator.policy_for(self.ctx.view, operation);
         if self.ctx.coordinator.needs_comparison(self.ctx.view, &operation.key, policy, false) {
             return None;
         }
-        let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
-        let allows_fallbacks = operation.local.allows_fallbacks;
-        let readers = Readers { candidates, allows_fallbacks, slow: Some(slow), ..Readers::default() };
+        let candidates = candidates(self.ctx.view, &operation.key, policy, &[]);
+        let LocalOptions { allows_fallbacks, deletes_expired, .. } = operation.local;
+        let readers = Readers { candidates, allows_fallbacks, deletes_expired, slow: Some(slow), ..Readers::default() };
         let op = self.begin_read(at, operation.key.clone(), operation.kind.clone(), policy, readers);
         Some(op).filter(|op| !op.is_decided())
     }
@@ -112,7 +112,16 @@ impl Dispatch<'_> {
     where
         OpState: From<Box<ReadOp<V>>>,
     {
-        let Readers { candidates, allows_fallbacks, takes_packed, may_forward, if_behind, reads_whole, slow } = readers;
+        let Readers {
+            candidates,
+            allows_fallbacks,
+            deletes_expired,
+            takes_packed,
+            may_forward,
+            if_behind,
+            reads_whole,
+            slow,
+        } = readers;
         self.ctx.coordinator.stats.gets.add(1);
         let mut candidates = readable(self.ctx.view, candidates);
         let me = self.ctx.view.me as u16;
@@ -137,7 +146,7 @@ impl Dispatch<'_> {
 
         let ((machine, mut asks), purpose) = match (get::Get::start(me, candidates, wanted), purpose) {
             (Ok(started), purpose) => (started, purpose),
-            (Err(_), Purpose::Write(operation)) if operation.kind.overwrites() => {
+            (Err(_), Purpose::Write(operation)) if self.ctx.may_overwrite_unread(&operation, policy) => {
                 let next = Next::Write { reading: None, agreed: None };
                 return self.resume(Ready { at, operation: *operation, next }, false);
             }
@@ -158,6 +167,7 @@ impl Dispatch<'_> {
             purpose,
             policy,
             allows_fallbacks,
+            deletes_expired,
             takes_packed,
             is_deferred: false,
             known,

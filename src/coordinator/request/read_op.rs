@@ -8,12 +8,12 @@
 //! - If a stale replica cannot store the result, [another home node](crate::dynamo::quorum::repair) gets it. If none
 //!   can, a sloppy read still answers, and a later read may then return an older state.
 //! - This node's copy counts only once it is fsynced, like any other. If that takes long, the hedge asks a third node.
-//! - Fallback nodes alone never make a key look absent to a Redis command, unless the database is best-effort.
+//! - In a strict database, a Redis command never reports a value as expired while it is stored. The read runs again as a
+//!   transaction, which [deletes the value](crate::replica::write::expired).
 
 use super::catch_up::CaughtUp;
 use super::ctx::Ctx;
 use super::outbound::{Next, Outbound, ReadRepair, UNPLACED};
-use super::placement::has_lost_majority;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::collection::Query;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -49,8 +49,10 @@ pub struct ReadOp<V = Bytes> {
     pub purpose: Purpose,
     /// The quorums of the operation.
     pub policy: Policy,
-    /// Whether fallback nodes alone may answer.
+    /// See [`LocalOptions::allows_fallbacks`].
     pub allows_fallbacks: bool,
+    /// See [`LocalOptions::deletes_expired`].
+    pub deletes_expired: bool,
     /// See [`LocalOptions::takes_packed`].
     pub takes_packed: bool,
     /// Whether this node's copy is too large for the read budget.
@@ -139,8 +141,19 @@ impl ReadValue for Bytes {
         if read_op.record.is_none() && !is_increment {
             read_op.repair(key, ctx, outbound);
         }
+        let has_expired = read_op.deletes_expired && {
+            let now_ms = ctx.now_ms();
+            let is_due = |record: &Bytes| {
+                packed_unchecked(record).and_then(|held| held.first_deadline()).is_some_and(|at_ms| at_ms <= now_ms)
+            };
+            read_op.record.as_ref().is_some_and(is_due) || read_op.machine.merged().has_expired_value(now_ms)
+        };
         match read_op.purpose.take() {
             Purpose::Confirm(outcome) => Some(*outcome),
+            Purpose::Read(kind) if has_expired => {
+                outbound.continue_with(read_op.again(key, kind), Next::DeleteExpired);
+                None
+            }
             Purpose::Read(OperationKind::Probe) => {
                 Some(Outcome::GotMetadata(Box::new(read_op.machine.take_merged().into_metadata())))
             }
@@ -201,6 +214,9 @@ impl ReadValue for Length {
                 };
                 outbound.continue_with(*operation, next);
             }
+            Purpose::Read(kind) if read_op.deletes_expired && merged.has_expired_value(ctx.now_ms()) => {
+                outbound.continue_with(read_op.again(key, kind), Next::DeleteExpired);
+            }
             Purpose::Read(kind @ OperationKind::Probe)
                 if !stale.is_empty() && merged.encoded_bytes() + merged.value_bytes() < BUDGETED_BYTES_MIN =>
             {
@@ -234,9 +250,15 @@ impl<V: ReadValue> ReadOp<V> {
         }
     }
 
+    /// The options that another read of the key needs.
+    pub fn options(&self) -> LocalOptions {
+        let ReadOp { allows_fallbacks, deletes_expired, .. } = *self;
+        LocalOptions { allows_fallbacks, deletes_expired, ..LocalOptions::default() }
+    }
+
     /// Another read of the key with the same quorums.
     fn again(&self, key: &StorageKey, kind: OperationKind) -> Operation {
-        let local = LocalOptions { allows_fallbacks: self.allows_fallbacks, ..LocalOptions::default() };
+        let local = self.options();
         Operation { key: key.clone(), kind, r: Some(self.policy.r), w: Some(self.policy.w), local }
     }
 
@@ -262,65 +284,12 @@ impl<V: ReadValue> ReadOp<V> {
         self.machine.unreachable_homes().map(|home| ctx.tag(home)).collect()
     }
 
-    /// Whether fallback nodes have had to stand in for a majority of the home nodes.
-    fn lacks_majority(&self) -> bool {
-        self.machine.home_answers() < usize::from(self.machine.needed().min(self.policy.n / 2 + 1))
-    }
-
-    /// Whether a Redis command lacks a majority that other nodes may still be using, as when this node has just returned.
-    fn may_be_cut_off(&self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
-        let is_redis = || match &self.purpose {
-            Purpose::Read(_) => !self.allows_fallbacks,
-            Purpose::Write(operation) => operation.kind.needs_first_home(),
-            Purpose::Confirm(_) => false,
-        };
-        self.lacks_majority()
-            && self.policy.uses_majorities()
-            && is_redis()
-            && !self.machine.needs_home()
-            && !has_lost_majority(ctx.view, key, self.policy.n)
-            && !ctx.coordinator.is_best_effort(key.database(), self.policy)
-    }
-
     /// Whether the read gives a Redis command a result that no later read may miss.
     fn is_monotonic(&self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
-        let is_redis_reply = match self.purpose {
-            Purpose::Read(_) => !self.allows_fallbacks,
-            Purpose::Confirm(_) => true,
-            Purpose::Write(_) => false,
-        };
+        let is_redis_reply = !self.allows_fallbacks && !matches!(self.purpose, Purpose::Write(_));
         is_redis_reply
-            && self.policy.uses_majorities()
-            && !ctx.coordinator.is_best_effort(key.database(), self.policy)
+            && ctx.coordinator.is_strict(ctx.view, key.database(), self.policy)
             && !is_broken(Mutation::FailedRepairIgnored)
-    }
-
-    /// Whether a read that has reached its quorum has heard from enough home nodes to act on the result.
-    fn knows_value(&mut self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
-        let homes = self.machine.home_answers();
-        if let Purpose::Write(operation) = &self.purpose
-            && self.lacks_majority()
-            && ctx.coordinator.needs_majority(operation, self.policy)
-        {
-            return false;
-        }
-        if homes >= usize::from(self.machine.needed())
-            || self.allows_fallbacks
-            || self.known.is_some()
-            || is_broken(Mutation::FallbacksReportAbsent)
-        {
-            return true;
-        }
-        self.decode_own(key, ctx);
-        let shown = self.machine.merged().shown(ctx.now_ms());
-        let is_known = match self.purpose {
-            // One home node may have missed the key. A value that is computed from nothing would then hide the real
-            // one.
-            Purpose::Write(_) => homes > 0 && shown.is_some(),
-            Purpose::Read(OperationKind::GetString) => homes > 0 || shown.is_some_and(|shown| shown.kind().is_none()),
-            _ => homes > 0,
-        };
-        is_known || ctx.coordinator.is_best_effort(key.database(), self.policy)
     }
 
     /// Asks one more home node if there is one. Returns how many it asked.
@@ -374,8 +343,7 @@ impl<V: ReadValue> ReadOp<V> {
                 None => frame.requests.read(key, V::known(self.own)),
             }
             frame.ops.push(at);
-            // A late home node is replaced by a fallback node only if fallback nodes may answer this read.
-            frame.hurry |= if self.allows_fallbacks { self.machine.has_spare() } else { self.machine.can_hedge() };
+            frame.hurry |= self.machine.has_spare();
             frame.reads = true;
         }
     }
@@ -454,30 +422,14 @@ impl<V: ReadValue> ReadOp<V> {
         match self.machine.verdict() {
             _ if self.is_deferred => Some(Outcome::Deferred),
             Verdict::Pending => None,
-            // `SET` stays available without a read quorum. A version that it has not seen becomes a sibling.
-            Verdict::Lost
-                if matches!(&self.purpose, Purpose::Write(operation) if operation.kind.overwrites())
-                    && !self.may_be_cut_off(key, ctx) =>
-            {
+            Verdict::Lost if matches!(&self.purpose, Purpose::Write(write) if ctx.may_overwrite_unread(write, self.policy)) => {
                 V::won(self, key, ctx, outbound)
             }
             Verdict::Lost => {
                 ctx.coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
                 Some(Outcome::Failed(self.failure()))
             }
-            Verdict::Won if self.may_be_cut_off(key, ctx) => {
-                match self.purpose.take() {
-                    Purpose::Read(kind) => outbound.continue_with(self.again(key, kind), Next::Wait),
-                    Purpose::Write(operation) => outbound.continue_with(*operation, Next::Wait),
-                    Purpose::Confirm(outcome) => return Some(*outcome),
-                }
-                None
-            }
-            Verdict::Won if self.knows_value(key, ctx) => V::won(self, key, ctx, outbound),
-            Verdict::Won => {
-                ctx.coordinator.stats.quorums_missed.fetch_add(1, Ordering::Relaxed);
-                Some(Outcome::Failed(Failure::ValueUnknown))
-            }
+            Verdict::Won => V::won(self, key, ctx, outbound),
         }
     }
 }
@@ -503,8 +455,12 @@ impl ReadOp {
             Purpose::Confirm(outcome) => return Some(*outcome),
             Purpose::Read(kind) => kind,
         };
+        if self.deletes_expired && ctx.coordinator.replica.removal_of_expired(key, ctx.now_ms()).is_some() {
+            outbound.continue_with(self.again(key, kind), Next::DeleteExpired);
+            return None;
+        }
         let others = reading.map(|reading| reading.object);
-        // A transaction that has begun during the read may be writing in place, and so have stored half of its writes.
+        // A large transaction that has begun during the read is applied in slices, so the copy may have half of its writes.
         if ctx.coordinator.locks.is_changing(key.token()) && ctx.needs_confirming(key, self.policy, agreed) {
             outbound.continue_with(self.again(key, kind), Next::Answer(others, self.started_ms));
             return None;
@@ -537,8 +493,10 @@ impl ReadOp {
     ) {
         let known = ctx.coordinator.replica.summary_indexed(key, ctx.now_ms());
         match (caught_up, known) {
-            // The fault is this node's own. It can still merge the two copies in memory.
-            (CaughtUp::Failed, _) if !ctx.coordinator.replica.is_writable() => outbound.read_whole(node, key, at),
+            // The fault is this node's own. It can still merge the two copies in memory, but a later read could miss the result.
+            (CaughtUp::Failed, _) if !ctx.coordinator.replica.is_writable() && !self.is_monotonic(key, ctx) => {
+                outbound.read_whole(node, key, at)
+            }
             (CaughtUp::Failed, _) => self.failed(key, (node, None), at, ctx, outbound),
             (CaughtUp::Fully, Some(_)) => self.machine.answered(key, node, self.own, None),
             (CaughtUp::Perhaps, Some(known)) => {
@@ -557,7 +515,7 @@ impl ReadOp {
             return;
         }
         let merged = self.machine.merged();
-        let is_monotonic = self.is_monotonic(key, ctx) && !self.lacks_majority();
+        let is_monotonic = self.is_monotonic(key, ctx);
         outbound.repairs.push(ReadRepair {
             at: UNPLACED,
             key: key.clone(),

@@ -1,8 +1,8 @@
-//! What a client's batch has to wait for before it starts: memory and a permit if it is large, and the write gate.
+//! What a client's batch has to wait for before it starts: memory and a permit if it is large, the barriers and the write gate.
 
 use super::large_write_limiter::{LargeWritePermit, is_large, written_bytes};
 use crate::coordinator::backlog::is_written_to;
-use crate::coordinator::write_gate::CommitGuard;
+use crate::coordinator::barrier::Guard;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation};
 use crate::peer::outbox::Size;
@@ -30,7 +30,8 @@ pub struct Reservation<'a> {
     memory: Option<&'a Holder>,
     permit: Option<LargeWritePermit<'a>>,
     _write: Option<Section<'a>>,
-    _commit: Option<CommitGuard>,
+    _commit: Option<(Guard, Guard)>,
+    _command: Option<Section<'a>>,
 }
 
 impl<'a> Reservation<'a> {
@@ -52,6 +53,12 @@ impl<'a> Reservation<'a> {
         }
         let mut reserved =
             Reservation { allowed: coordinator.peers.time_for(written), memory, ..Reservation::default() };
+        // A transaction has passed this barrier when it began, and a caller without a state is part of another command.
+        let barriers = &coordinator.participant.barriers;
+        if !in_transaction && caller.state.is_some() {
+            reserved.has_waited = barriers.commands.is_closed();
+            reserved._command = Some(barriers.commands.enter().await);
+        }
         // A transaction takes no permit, because the batches that hold the permits may be waiting for it. It passes the
         // write gate when it commits.
         if in_transaction || operations.iter().all(|operation| operation.kind.is_read()) {
@@ -67,7 +74,8 @@ impl<'a> Reservation<'a> {
             reserved.has_waited = true;
         }
         if coordinator.needs_exclusion(operations.iter()) {
-            (reserved._commit, reserved.has_waited) = (Some(coordinator.write_gate.commit().await), true);
+            let guard = barriers.commits.guard().await;
+            (reserved._commit, reserved.has_waited) = (Some((coordinator.write_gate.commit().await, guard)), true);
         } else if let Some(write) = coordinator.write_gate.try_write() {
             reserved._write = Some(write);
         } else {

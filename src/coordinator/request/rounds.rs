@@ -11,10 +11,11 @@ use super::waits::Waits;
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::transaction::locks::Pass;
-use crate::coordinator::{Caller, Coordinator};
+use crate::coordinator::{Caller, CallerState, Coordinator};
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::plain_write::attempts::{Access, Attempts, Delay, Event, NextRound, Stage};
+use crate::membership::resets::ResetDigest;
 use crate::storage::commit::unsynced::UnsyncedReads;
 use foldhash::HashSet;
 use std::sync::Arc;
@@ -31,6 +32,8 @@ pub struct Rounds<'a> {
     is_local: bool,
     forwarding: Forwarding,
     attempts: Attempts<Instant>,
+    /// The flushes and swaps that this node knew when the batch began.
+    known_resets: ResetDigest,
 }
 
 impl<'a> Rounds<'a> {
@@ -43,7 +46,8 @@ impl<'a> Rounds<'a> {
         deadline: Instant,
     ) -> Rounds<'a> {
         let attempts = Attempts::new(deadline, forwarding == Forwarding::Never);
-        Rounds { coordinator, caller, is_local, forwarding, attempts }
+        let known_resets = coordinator.membership().resets.digest();
+        Rounds { coordinator, caller, is_local, forwarding, attempts, known_resets }
     }
 
     /// Runs one round. Also returns the operations that have to be planned again, with their positions.
@@ -120,6 +124,7 @@ impl<'a> Rounds<'a> {
         let routes = Routes {
             may_draft,
             may_lock: !caller.holds_locks,
+            keeps_expired: caller.holds_locks || caller.state.is_some_and(CallerState::is_background),
             needs_records: caller.ticket.is_some() && !is_claimed,
             is_shared: false,
         };
@@ -275,6 +280,23 @@ impl<'a> Rounds<'a> {
         }
     }
 
+    fn has_missed_reset(&self) -> bool {
+        self.forwarding == Forwarding::Once && self.coordinator.membership().resets.digest() != self.known_resets
+    }
+
+    /// Fails the operations if this node has learned of a flush or swap meanwhile. That may have been acknowledged before
+    /// they began, and they may still have used the old data or the other database.
+    #[inline]
+    pub fn check_resets(&self, batch: &[Access], outcomes: &mut [Outcome]) {
+        if self.has_missed_reset() {
+            for ((_, writes), outcome) in batch.iter().zip(outcomes) {
+                if outcome.may_show_state() || matches!(outcome, Outcome::Written(_) | Outcome::Counted(_)) {
+                    *outcome = Outcome::Failed(Failure::MissedReset { has_run: *writes });
+                }
+            }
+        }
+    }
+
     /// Runs further rounds for the operations that have not started. A `batch` of one operation may be left empty.
     pub async fn plan_again(
         &mut self,
@@ -283,6 +305,12 @@ impl<'a> Rounds<'a> {
     ) -> (Vec<Outcome>, Waits) {
         let coordinator = self.coordinator;
         while !not_started.is_empty() {
+            if self.has_missed_reset() {
+                not_started
+                    .iter()
+                    .for_each(|(at, ..)| outcomes[*at] = Outcome::Failed(Failure::MissedReset { has_run: false }));
+                break;
+            }
             self.keep_order(batch, &mut not_started, &mut outcomes);
             self.advance(&mut not_started, &mut outcomes).await;
             self.keep_order(batch, &mut not_started, &mut outcomes);

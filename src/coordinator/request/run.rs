@@ -275,12 +275,10 @@ impl Coordinator {
         operations: &[Operation],
         caller: Caller<'_>,
     ) -> Result<(), Failure> {
-        if let Some(state) = caller.state
-            && let Some(open) = state.transaction()
-        {
-            open.prepare(self, operations).await?.into_iter().for_each(|count| state.acks.note_ended(count));
+        match caller.transaction() {
+            Some(open) => open.prepare(self, operations).await,
+            None => Ok(()),
         }
-        Ok(())
     }
 
     /// Runs a client's batch that needs no splitting.
@@ -360,7 +358,7 @@ impl Coordinator {
     async fn execute(
         self: &Arc<Self>,
         mut operations: Vec<Operation>,
-        mut caller: Caller<'_>,
+        caller: Caller<'_>,
         (forwarding, mut deadline): (Forwarding, Instant),
     ) -> (Vec<Outcome>, Waits) {
         caller.read_budget.inspect(|read_budget| set_allowances(&mut operations, read_budget));
@@ -373,12 +371,10 @@ impl Coordinator {
         }
         let (mut heavy, mut waited) = Default::default();
         if let Some(open) = caller.transaction() {
-            if let Some(outcomes) = Box::pin(open.run(self, &operations, caller.read_budget)).await {
-                return (outcomes, Waits::default());
-            }
-            (caller.holds_locks, caller.frozen_ms) = (true, Some(open.now_ms));
-            // Only a loaded index shows how many members an operation touches.
-        } else if !caller.holds_locks && self.is_heavy(&operations) {
+            return (Box::pin(open.run(self, &operations, caller.read_budget)).await, Waits::default());
+        }
+        // Only a loaded index shows how many members an operation touches.
+        if !caller.holds_locks && self.is_heavy(&operations) {
             let begun = Instant::now();
             (heavy, waited) = Box::pin(self.run_heavy(&mut operations, caller)).await;
             deadline += begun.elapsed();
@@ -411,10 +407,11 @@ impl Coordinator {
         };
         let batch = SmallVec::<[_; 4]>::from_iter(operations.iter().map(|one| (one.key.token(), !one.kind.is_read())));
         let mut rounds = Rounds::new(self, caller, is_local, forwarding, deadline);
-        let (outcomes, waits) = match rounds.run_round(operations).await {
+        let (mut outcomes, waits) = match rounds.run_round(operations).await {
             (outcomes, not_started, waits) if not_started.is_empty() => (outcomes, waits),
             first => Box::pin(rounds.plan_again(&batch, first)).await,
         };
+        rounds.check_resets(&batch, &mut outcomes);
         if let Some((leaves, writes)) = unconfirmed {
             Box::pin(leases.confirm(leaves, writes)).await;
         }

@@ -235,7 +235,13 @@ impl Coordinator {
         let assigned = poll_once(self.first_homes.assign(&operations, &[], false, deadline)).filter(is_complete);
         let pass = assigned.as_ref().and_then(|assigned| self.try_admit(assigned.running_here(&operations), caller));
         let (Some(assigned), Some(_pass)) = (assigned, pass) else { return Err(operations) };
-        let routes = Routes { may_draft, may_lock: true, needs_records: caller.ticket.is_some(), is_shared: true };
+        let routes = Routes {
+            may_draft,
+            may_lock: true,
+            keeps_expired: false,
+            needs_records: caller.ticket.is_some(),
+            is_shared: true,
+        };
         // A shared batch has none, because it defers such reads.
         let unsynced = &mut UnsyncedReads::default();
         match InFlightBatch::start(self, operations, &caller, forwarding, deadline, (assigned, &[]), (routes, unsynced))

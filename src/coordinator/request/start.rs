@@ -5,7 +5,7 @@ use super::dispatch::Dispatch;
 use super::locked::ordered_write;
 use super::op::{Ended, Op, OpState};
 use super::outbound::{Next, Ready, UNPLACED};
-use super::placement::{Forwarding, candidates, policy, voter_count};
+use super::placement::{Forwarding, candidates, may_regain_majority, policy};
 use super::plan::{Commit, KeyFacts, Plan, Readers, Source, is_unconditional_write, may_be_isolated, plan};
 use super::read_op::Purpose;
 use super::switch;
@@ -40,12 +40,17 @@ impl Dispatch<'_> {
             return if joins { self.isolate(operation) } else { self.block(Op::postponed(operation)) };
         }
         let Ctx { coordinator, view, .. } = self.ctx;
+        operation.local.deletes_expired = operation.kind.is_read()
+            && !self.routes.keeps_expired
+            && may_be_isolated(&operation)
+            && coordinator.deletes_expired(view, operation.key.database())
+            && policy(view, &operation).uses_majorities();
         let (replica, key, is_clients) = (&coordinator.replica, &operation.key, forwarding == Forwarding::Once);
         // This is checked only on the client's node, because this failure is never sent to another node.
         if is_clients && let Some(slots) = replica.lost_slots(key) {
             return Op::over(operation.key, Outcome::Failed(Failure::DataLost { slots }));
         }
-        let (policy, has_failed) = (policy(view, &operation), avoid.contains(&view.own().tag));
+        let (policy, has_failed) = (coordinator.policy_for(view, &operation), avoid.contains(&view.own().tag));
         let uses_index = self.uses_index(&operation, policy.n);
         // While a paged collection has an open draft, a quorum read would find the other replicas ahead.
         let joins_draft =
@@ -55,20 +60,19 @@ impl Dispatch<'_> {
             && !self.order.undrafted.contains(&key.token())
             && (first_home.is_some() || joins_draft());
         let needs_record = self.routes.needs_records && !operation.kind.is_read();
-        // A node that has refused may still have its lease, and no draft excludes the regional writes that rely on it.
-        let is_contested = !avoid.is_empty() && policy.n < voter_count(view, key.database());
         let runs_here = first_home.is_none_or(|first| usize::from(first) == view.me);
-        // The common routes do not need the facts about the majority, which take locks.
-        let may_isolate = if runs_here { !uses_draft || is_contested } else { needs_record };
+        // The common routes need not know whether the key has its majority.
+        let may_isolate = if runs_here { !uses_draft } else { needs_record };
         let facts = KeyFacts {
             uses_draft,
             needs_record,
-            majority: (may_isolate
+            may_lock: may_isolate
                 && self.routes.may_lock
                 && !operation.kind.is_read()
                 && replica.takes(&operation.kind)
-                && !are_writes_direct())
-            .then(|| ordered_write::majority_facts(&self.ctx, &operation, policy, is_contested)),
+                && !are_writes_direct()
+                && (coordinator.needs_majority(view, &operation, policy) || ordered_write::can_lock(&self.ctx, key)),
+            needs_homes: !policy.sloppy,
             first_home,
             is_current,
             followed: if is_clients && first_home.is_none() { self.followed(&operation, avoid) } else { None },
@@ -90,10 +94,13 @@ impl Dispatch<'_> {
         {
             return Op::over(operation.key, Outcome::Deferred);
         }
-        if matches!(planned, Plan::Read(_) | Plan::Commit(Commit::Direct(_, Source::Quorum)))
-            && coordinator.needs_comparison(view, key, policy, !operation.kind.is_read())
-        {
-            return self.block(Op::again(operation, Event::Needs(Need::Comparison)));
+        if matches!(planned, Plan::Read(_) | Plan::Commit(Commit::Direct(_, Source::Quorum))) {
+            if coordinator.needs_comparison(view, key, policy, !operation.kind.is_read()) {
+                return self.block(Op::again(operation, Event::Needs(Need::Comparison)));
+            }
+            if !policy.sloppy && policy.uses_majorities() && may_regain_majority(view, key, policy.n) {
+                return self.block(Op::again(operation, Event::Needs(Need::Contact)));
+            }
         }
         if is_clients && !operation.kind.is_read() {
             self.note_coordinator(key.token(), &planned, first_home.is_some());
@@ -148,25 +155,25 @@ impl Dispatch<'_> {
         if self.order.unleased && !operation.kind.is_read() {
             return Op::again(operation, Event::Unleased);
         }
-        let (policy, allows_fallbacks) = (policy(self.ctx.view, &operation), operation.local.allows_fallbacks);
+        let (policy, local) = (self.ctx.coordinator.policy_for(self.ctx.view, &operation), operation.local);
         let may_leave = may_leave && operation.kind.overwrites();
         match next {
             Next::ReadWhole if operation.kind.is_read() => {
-                self.read_again(at, operation.key, Purpose::Read(operation.kind), policy, allows_fallbacks)
+                self.read_again(at, operation.key, Purpose::Read(operation.kind), policy, local)
             }
-            Next::Wait => self.block(Op::again(operation, Event::Needs(Need::Contact))),
+            Next::DeleteExpired => self.isolate(operation),
             Next::ReadWhole => self.read_whole_first(at, operation, policy),
             Next::Answer(others, started_ms) => {
                 match self.ctx.read_compared(&operation.key, &operation.kind, others, started_ms) {
                     outcome @ (Outcome::Deferred | Outcome::Failed(_)) => Op::over(operation.key, outcome),
-                    outcome => self.read_again(at, operation.key, Purpose::Confirm(Box::new(outcome)), policy, true),
+                    outcome => self.read_again(at, operation.key, Purpose::Confirm(Box::new(outcome)), policy, local),
                 }
             }
             Next::Confirm(outcome) => {
-                self.read_again(at, operation.key, Purpose::Confirm(Box::new(outcome)), policy, true)
+                self.read_again(at, operation.key, Purpose::Confirm(Box::new(outcome)), policy, local)
             }
             Next::Write { reading, agreed } => {
-                let candidates = candidates(self.ctx.view, &operation.key, policy.n, &[]);
+                let candidates = candidates(self.ctx.view, &operation.key, policy, &[]);
                 let others = reading.map_or(OtherCopies::Unread, OtherCopies::Read);
                 let mut op = self.begin_put(at, operation, others, policy, candidates, may_leave);
                 // Even if a command changed nothing, its reply may depend on a write that is still in flight.
@@ -176,7 +183,7 @@ impl Dispatch<'_> {
                         || store.unsynced(op.key().as_bytes()).is_some())
                     && let Ended::Outcome(outcome) = op.take()
                 {
-                    return self.read_again(at, op.key().clone(), Purpose::Confirm(Box::new(outcome)), policy, true);
+                    return self.read_again(at, op.key().clone(), Purpose::Confirm(Box::new(outcome)), policy, local);
                 }
                 op
             }

@@ -9,7 +9,7 @@
 //! remembers it across a restart.
 //!
 //! # Contract
-//! - A draft is stored only after an acceptance, unless its writes merge and the key has lost its majority.
+//! - A draft is stored only after an acceptance, unless its database is best-effort and its key has lost its majority.
 //! - The operations that reach this node together share one [round](round), whichever connections they come from. Each
 //!   key is decided separately. A large value gets its own round, so that it delays no other key.
 //! - A key has one open draft at a time. The operations that arrive meanwhile share the next one, in arrival order. The

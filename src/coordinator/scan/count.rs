@@ -10,6 +10,7 @@
 //!   timeout, the partitions are counted a few at a time.
 
 use super::{Scan, slots};
+use crate::domain::key::Slots;
 use crate::dynamo::message::keys::{Count, read_counts};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::scan::Position;
@@ -17,6 +18,7 @@ use crate::dynamo::scan::key_count::{KeyCount, Sum};
 use crate::dynamo::scan::range_quorum::RangeRequest;
 use crate::dynamo::scan::slot_ranges::{PartitionRange, SlotRanges};
 use crate::membership::view::View;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::time::timeout;
@@ -27,6 +29,22 @@ const PARTITIONS_PER_PIECE: usize = 8;
 impl Scan {
     /// Counts the live keys in the scan's slots, across the cluster.
     pub async fn count(&self) -> Result<u64, Failure> {
+        if self.snapshot.is_some() || self.is_flushed() {
+            return self.count_by_walking(self.cover.clone()).await;
+        }
+        let written = BTreeSet::from_iter(self.own_keys().await.iter().map(|key| key.token().slot()));
+        if written.is_empty() {
+            return self.count_stored().await;
+        }
+        // The nodes' counts do not show the writes of the scan's transaction, so the slots of those are scanned.
+        let slots =
+            self.cover.runs().iter().flat_map(|run| run.first..=run.last).map(|slot| Slots { first: slot, last: slot });
+        let (own, others): (Vec<_>, Vec<_>) = slots.partition(|slots| written.contains(&slots.first));
+        Ok(self.count_by_walking(SlotRanges::of(own)).await?
+            + self.over(SlotRanges::of(others), 0).count_stored().await?)
+    }
+
+    async fn count_stored(&self) -> Result<u64, Failure> {
         match self.count_at_once().await {
             Err(Failure::ReadShort { .. }) => self.count_in_pieces().await,
             counted => counted,

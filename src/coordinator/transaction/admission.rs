@@ -3,14 +3,13 @@
 //! # Contract
 //! - A plain command never overtakes a transaction that is running, or that a majority can still decide. It fails with
 //!   `BUSY` after [`Coordinator::lock_wait_max`].
-//! - If no majority is left to decide the transaction, the command goes ahead, so that a network partition does not
-//!   block writes. With strict majority quorums, it waits as long as its own key has a majority.
+//! - If no majority is left to decide the transaction, only `DYN.*` commands and those of a best-effort database go ahead.
 //! - In a cluster, a batch that only reads waits only for [fenced](crate::dynamo::transaction) locks.
 //! - A read also waits for a logged draft of its key, which another node may have acknowledged already.
 //! - On a single node, a batch with a command on several keys has those keys to itself.
 
 use super::locks::Pass;
-use super::scope::{Scope, lock_token};
+use super::scope::{Scope, homes_of, lock_token};
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -30,6 +29,19 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Reads start to wait for a fence this long before it takes effect, because a read checks for expiry only when it
 /// ends, and possibly on another node's clock.
 const FENCE_MARGIN_MS: u64 = 1000;
+
+/// What a batch or a frame does with its keys.
+#[derive(Clone, Copy)]
+pub(in crate::coordinator) struct Access {
+    pub only_reads: bool,
+    /// See [`Coordinator::may_overtake`].
+    pub may_overtake: bool,
+}
+
+impl Access {
+    /// The reads of Redis commands.
+    pub const READS: Access = Access { only_reads: true, may_overtake: false };
+}
 
 impl Coordinator {
     /// The longest wait for a lock.
@@ -121,12 +133,20 @@ impl Coordinator {
         }
         let keys = operations.iter().map(|operation| operation.key.clone()).collect();
         let only_reads = operations.iter().all(|operation| operation.kind.is_read());
-        let me = self.glance().own().tag;
-        let mut admitted = pin!(self.wait_for_pass(me, keys, only_reads));
+        let view = self.view();
+        let may_overtake = operations.iter().all(|operation| self.may_overtake(&view, operation));
+        let mut admitted = pin!(self.wait_for_pass(view.own().tag, keys, Access { only_reads, may_overtake }));
+        let has_lost_majority = |Operation { key, .. }: &&Operation| {
+            self.locks.is_locked(key.token())
+                && !homes_of(&view, key).has_majority(|node| !view.node(node).standing().is_lost())
+        };
         // A node that cannot call the others cannot recover its locks. The origin of a forwarded batch goes elsewhere.
         while !self.first_homes.cannot_call_homes(operations.iter().map(|operation| &operation.key)) {
             if let Ok(result) = timeout(POLL_INTERVAL, &mut admitted).await {
                 return result;
+            }
+            if !may_overtake && operations.iter().any(has_lost_majority) {
+                break;
             }
         }
         Err(Failure::NoReplicas { reachable: 1, needed: 2 })
@@ -145,7 +165,7 @@ impl Coordinator {
         &self,
         from: NodeTag,
         keys: Vec<StorageKey>,
-        only_reads: bool,
+        Access { only_reads, may_overtake }: Access,
     ) -> Result<Pass<'static>, Failure> {
         let tokens = || Vec::from_iter(self.tokens(from, keys.iter()));
         let lock = match only_reads && self.reads_ignore_locks() {
@@ -154,7 +174,7 @@ impl Coordinator {
         };
         let deadline = Instant::now() + self.lock_wait_max();
         let mut drafts = pin!(self.locks.drafts.unfenced(tokens()).fuse());
-        while !self.are_undecidable(from, &keys) {
+        while !(may_overtake && self.are_undecidable(from, &keys)) {
             let granted = async {
                 if !drafts.is_terminated() {
                     drafts.as_mut().await;
@@ -178,10 +198,9 @@ impl Coordinator {
     fn are_undecidable(&self, from: NodeTag, keys: &[StorageKey]) -> bool {
         let view = self.view();
         let has_majority = |key| Scope::at(from).homes(&view, key).has_majority(|node| view.node(node).is_reachable());
-        let policy = |key: &StorageKey| self.session_policy(key.database(), (None, None));
         let tokens = keys.iter().map(|key| (key, lock_token(&view, from, key)));
         let mut locked = tokens.filter(|(_, token)| self.locks.is_locked(*token)).peekable();
         locked.peek().is_some()
-            && locked.all(|(key, token)| !has_majority(key) || self.participant.may_overtake(&view, policy(key), token))
+            && locked.all(|(key, token)| !has_majority(key) || self.participant.is_stuck(&view, token))
     }
 }

@@ -2,10 +2,12 @@
 
 use super::participant::Participant;
 use crate::coordinator::request::placement::has_full_link;
-use crate::dynamo::message::transaction::{Request, Response, decode};
+use crate::dynamo::message::data_plane::{DATA, RequestKind};
+use crate::dynamo::message::transaction::{Request, Response, decode, encode};
 use crate::dynamo::standing::Standing;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
+use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::runtime::env::{boxed, poll_once, spawn};
 use crate::runtime::offload;
@@ -84,6 +86,7 @@ impl<'a> Calls<'a> {
     /// Sends one request to several nodes, and encodes it only once.
     pub fn send_to_all(&mut self, nodes: &[u16], request: &Request) {
         let (view, mut encoded) = (self.view, None::<Body>);
+        let pops = self.participant.pops_of.get().map_or_else(Vec::new, |pops_of| pops_of(request));
         for &to in nodes {
             if usize::from(to) == view.me {
                 self.send_here(request.clone());
@@ -92,8 +95,16 @@ impl<'a> Calls<'a> {
             let (node, respond) = (view.node(to), self.expect(to));
             match node.link.as_ref().filter(|_| node.is_reachable()) {
                 Some(link) => {
-                    let body = encoded.take().unwrap_or_else(|| frame_body(request.body()));
-                    encoded = (nodes.last() != Some(&to)).then(|| body.clone());
+                    let body = if !pops.is_empty()
+                        && link.supports(Level::V9)
+                        && pops.iter().any(|(pop, _)| pop.other_acceptors().any(|other| other == node.tag))
+                    {
+                        frame_body(encode(&(DATA, RequestKind::TransactionWithPops as u8, &pops, request)))
+                    } else {
+                        let body = encoded.take().unwrap_or_else(|| frame_body(request.body()));
+                        encoded = (nodes.last() != Some(&to)).then(|| body.clone());
+                        body
+                    };
                     let done =
                         move |body: Result<Bytes, CallError>| respond(Arrived::Encoded(body.unwrap_or_default()));
                     link.call(body, self.silence_max, Box::new(done));

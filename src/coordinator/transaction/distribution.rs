@@ -67,7 +67,7 @@ impl<'a> Distribution<'a> {
     }
 
     fn request(&self, writes: Vec<Write>) -> Request {
-        match has_local_database(self.view) {
+        match has_local_database(self.view) || self.group.is_within_region {
             true => Request::ApplyFor(self.group.clone(), writes, self.needs_fsync()),
             false => Request::Apply(writes, self.needs_fsync()),
         }

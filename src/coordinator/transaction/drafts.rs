@@ -8,8 +8,9 @@ use crate::coordinator::request::placement::policy;
 use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
 use crate::domain::collection::AccessPattern;
 use crate::dynamo::message::forward;
-use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Edit, Failure, Operation, OperationKind, Outcome};
 use crate::dynamo::message::transaction::{GroupId, Response, Step};
+use crate::membership::view::View;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
@@ -38,12 +39,14 @@ impl Coordinator {
             let view = self.glance();
             let ctx = Ctx { coordinator: self, view: &view, read_budget, is_shared: false, frozen_ms: Some(now_ms) };
             for operation in &operations[outcomes.len()..] {
-                let region =
-                    workspace.executor().and_then(|node| Scope::at(node).writing_region(&view, &operation.key));
+                let scope = workspace.executor().map(|node| Scope::of_node(node, workspace.is_within_region));
+                let region = scope.and_then(|scope| scope.writing_region(&view, &operation.key));
                 if region.is_some() {
                     workspace.pin(&self.replica, &operation.key, policy(&view, operation).conflict);
                 }
-                let outcome = if operation.kind.is_read() {
+                let outcome = if let Some(failure) = self.delete_expired(&view, workspace, operation, now_ms) {
+                    Outcome::Failed(failure)
+                } else if operation.kind.is_read() {
                     self.stats.gets.add(1);
                     read(&ctx, workspace, operation, now_ms)
                 } else if workspace.size().memory as u64 > self.memory.request_bytes_max() {
@@ -62,6 +65,27 @@ impl Coordinator {
             }
         }
         outcomes
+    }
+
+    /// Deletes what has expired in an operation's key, so that no node with a slower clock can renew it or return it after
+    /// the operation has found it absent. Returns the failure of that write, if there is one.
+    fn delete_expired(
+        &self,
+        view: &View,
+        workspace: &mut Workspace,
+        operation: &Operation,
+        now_ms: u64,
+    ) -> Option<Failure> {
+        let key = &operation.key;
+        if operation.kind.overwrites() || !self.deletes_expired(view, key.database()) {
+            return None;
+        }
+        let removal =
+            Operation::new(key.clone(), Edit::kind(workspace.removal_of_expired(&self.replica, key, now_ms)?));
+        match workspace.write(&self.replica, &removal, (policy(view, operation), None), now_ms) {
+            Outcome::Failed(failure) => Some(failure),
+            _ => None,
+        }
     }
 
     /// The size of the data that an operation is known to process.

@@ -71,6 +71,7 @@ struct Member {
     keys: Vec<StorageKey>,
     writes: bool,
     writes_stream: bool,
+    is_within_region: bool,
     may_repeat: bool,
     /// The start of the transaction's first attempt, by which the queue is ordered.
     arrived: Instant,
@@ -92,7 +93,7 @@ impl Executor {
     pub(super) async fn take_turn(
         self: &Arc<Self>,
         options: &TransactionOptions,
-        (sharing, homes): (Sharing, Option<u64>),
+        (sharing, homes, is_within_region): (Sharing, Option<u64>, bool),
     ) -> Result<GroupTurn, NotLocked> {
         let TransactionOptions { writes, writes_stream, quorums: (_, w), first_attempt, .. } = *options;
         // A draft is acknowledged as soon as two nodes have it.
@@ -102,7 +103,7 @@ impl Executor {
         let wait = self.participant.peers.queue_wait_max() + 3 * TIME_PER_KEY * keys.len() as u32;
         let tokens = keys.iter().map(StorageKey::token).collect();
         let arrived = first_attempt.unwrap_or_else(Instant::now);
-        let member = Member { keys, writes, writes_stream, may_repeat, arrived, turn };
+        let member = Member { keys, writes, writes_stream, is_within_region, may_repeat, arrived, turn };
         self.queue.lock().waiting.push_back(Waiting { keys: tokens, sharing, homes, member });
         if !self.is_scheduled.swap(true, SeqCst) {
             let executor = self.clone();
@@ -192,7 +193,7 @@ impl Executor {
         let Some((_, _, members)) = started.as_mut() else { return };
         let Some((group, count)) = self.lock_and_fill(members).await else { return };
         let Some((mut group, kept)) = give_turns(group, members, count).await else { return };
-        if !group.has_outcome() && kept.is_empty() {
+        if kept.is_empty() {
             return group.abort();
         }
         let report = |committed: Committed| {
@@ -227,8 +228,9 @@ impl Executor {
         };
         if count == members.len() && members[0].sharing > Sharing::Never && !group.is_draft() {
             let fill = |members: &mut Members| {
-                let is_locked = |Member { keys, writes_stream, .. }: &Member| {
-                    keys.iter().all(|key| group.covers(key) && (!*writes_stream || group.orders_stream(key)))
+                let is_locked = |Member { keys, writes_stream, is_within_region, .. }: &Member| {
+                    (*is_within_region || !group.header().is_within_region)
+                        && keys.iter().all(|key| group.covers(key) && (!*writes_stream || group.orders_stream(key)))
                 };
                 members.extend(self.queue.lock().fill(MEMBERS_MAX.saturating_sub(members.len()), is_locked));
             };
@@ -259,8 +261,9 @@ impl Executor {
         let must_wait = offload::is_large(keys.len(), 0) || self.participant.would_queue(keys);
         let in_order = Locking::InOrder(QUEUED_MAX + 30 * self.participant.peers.round_trip());
         let writes_stream = members.iter().any(|waiting| waiting.member.writes_stream);
+        let is_within_region = members.iter().all(|waiting| waiting.member.is_within_region);
         for locking in [Locking::Try, in_order].into_iter().skip(usize::from(must_wait)) {
-            let mut group = RunningGroup::start(&self.participant, writes_stream)
+            let mut group = RunningGroup::start(&self.participant, writes_stream, is_within_region)
                 .await
                 .map_err(|failure| NotLocked::TooFew(failure, false))?;
             for Waiting { member, .. } in members.iter().filter(|waiting| waiting.member.writes) {
@@ -296,7 +299,7 @@ async fn give_turns(
 ) -> Option<(Box<RunningGroup>, Vec<Kept>)> {
     let mut all_kept: Vec<Kept> = Vec::with_capacity(count);
     for _ in 0..count {
-        if group.is_broken || group.is_closed || group.has_outcome() || group.size().encoded >= GROUP_BYTES_MAX {
+        if group.is_broken || group.is_closed || group.size().encoded >= GROUP_BYTES_MAX {
             break;
         }
         let Some(waiting) = members.pop_front() else { break };

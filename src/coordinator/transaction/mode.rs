@@ -1,18 +1,11 @@
 //! The kinds and options of transactions, and the pure function that decides whether their commands run isolated, run as
 //! plain commands, or are refused.
 //!
-//! | Kind | Without a majority of each key's home nodes |
-//! |---|---|
-//! | [`TransactionKind::PlainWrites`], [`TransactionKind::MultiKey`] | runs key by key |
-//! | [`TransactionKind::MergingCommands`] | runs as plain commands |
-//! | [`TransactionKind::ComputedWrites`], [`TransactionKind::Commands`] | is refused, unless the database is best-effort |
-//! | any other | is refused |
+//! Without a majority of each key's home nodes, or without W of them, a transaction is refused. In a best-effort database, it
+//! runs as plain commands instead, unless it has a script, a stream write or a blocking pop.
 //!
-//! If a majority is left but W is higher, the first three rows keep their locks and write in place, so that fallback nodes
-//! can count toward W. Nothing runs without isolation on a node that may merely be cut off from the others.
-//!
-//! In a regional database, `MultiKey`, `ComputedWrites` and `MergingCommands` always run as plain commands, which stay
-//! within the region.
+//! Where quorums do not overlap, [`TransactionKind::MultiKey`] always runs as plain commands. In a regional database,
+//! [`TransactionKind::MergingCommands`] does too, so that both stay within the region.
 
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
@@ -25,12 +18,11 @@ use tokio::time::Instant;
 /// The kind of commands that a transaction runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TransactionKind {
-    /// Writes to single keys, which need locks only because they got no draft, or to order their keyspace events.
+    /// Writes to single keys, which need locks only because they got no draft, or to order their keyspace events. Also the reads
+    /// that have found an expired value.
     PlainWrites,
-    /// Commands such as `MSET` or `SUNION`, which need locks only because they use several keys.
+    /// Commands such as `MSET` or `SUNIONSTORE`, which need locks only because they use several keys.
     MultiKey,
-    /// Commands such as `SUNIONSTORE` or `COPY`, which compute a write from several keys. Stale copies would make it wrong.
-    ComputedWrites,
     /// An `EXEC` without `WATCH` whose writes all merge. Client libraries wrap their pipelines in this way.
     MergingCommands,
     /// Any other `EXEC`, or a command on which applications build locks and queues, such as `SET NX` or `LMOVE`.
@@ -46,23 +38,15 @@ pub enum TransactionKind {
 }
 
 impl TransactionKind {
-    /// Whether the transaction is refused if it does not fit into a workspace.
-    pub fn needs_workspace(self) -> bool {
-        !matches!(
-            self,
-            Self::PlainWrites | Self::MultiKey | Self::ComputedWrites | Self::MergingCommands | Self::Commands
-        )
+    /// Whether the transaction is refused if it exceeds the memory limit of a request. A plain write has been admitted
+    /// already, and must not fail only because it got no draft.
+    pub fn has_memory_limit(self) -> bool {
+        self != Self::PlainWrites
     }
 
-    /// Whether the transaction continues in place if its workspace cannot take an operation for this reason.
-    pub(super) fn continues_in_place(self, failure: &Failure, is_single_node: bool) -> bool {
-        match failure {
-            Failure::TransactionTooLarge => !self.needs_workspace(),
-            // A write would reach only the minority that has room, and could later hide acknowledged ones.
-            Failure::Storage(_) if !is_single_node => false,
-            // Only some of the writes will be refused.
-            _ => matches!(self, Self::PlainWrites | Self::MultiKey),
-        }
+    /// Whether the commands run without isolation if a best-effort database lacks a majority.
+    fn may_run_unisolated(self) -> bool {
+        matches!(self, Self::PlainWrites | Self::MultiKey | Self::MergingCommands | Self::Commands)
     }
 
     pub fn has_script(self) -> bool {
@@ -88,6 +72,8 @@ pub struct TransactionOptions {
     pub writes: bool,
     /// Whether it is known to write a stream, which in a local database needs the first region.
     pub writes_stream: bool,
+    /// The stored databases that it may flush or swap (bit 0 is database 0). All other commands then wait for it.
+    pub resets: u16,
     /// Whether the caller runs the transaction again if it aborts. It may then be committed as a draft.
     pub may_repeat: bool,
     /// Which other transactions may join the same group.
@@ -107,11 +93,7 @@ pub struct Facts {
     pub is_regional: bool,
     /// Why the transaction cannot commit, if too few home nodes are available for a majority or for W.
     pub no_majority: Option<Failure>,
-    /// Whether a majority is available to lock the keys, even though W is out of reach.
-    pub can_lock: bool,
-    /// Whether plain commands may succeed without that majority.
-    pub has_plain_quorums: bool,
-    /// Whether every key is in a best-effort database.
+    /// Whether every key is in a best-effort database, whose plain commands may succeed without that majority.
     pub is_best_effort: bool,
     /// Whether only this node may have lost the majority, because no peer confirms that enough home nodes are missing.
     pub may_be_cut_off: bool,
@@ -124,40 +106,21 @@ pub enum Mode {
     Plain,
     /// The commands run with their keys locked.
     Isolated,
-    /// The commands run with their keys locked, but use the quorums of plain writes.
-    InPlace,
-    /// The commands run without isolation, because there is no majority. The text says why that is allowed.
-    Downgraded(&'static str),
+    /// The commands run without isolation, because their best-effort database has no majority.
+    Downgraded,
     /// The commands wait for a majority or for a confirmed network partition, and are refused if neither comes.
     Waiting(Failure),
     Refused(Failure),
 }
 
 pub fn mode(kind: TransactionKind, facts: Facts) -> Mode {
-    let relaxed = |reason| match facts.no_majority.clone().filter(|_| facts.may_be_cut_off && !facts.is_best_effort) {
-        _ if facts.can_lock => Mode::InPlace,
-        Some(failure) if facts.has_plain_quorums => Mode::Waiting(failure),
-        Some(failure) => Mode::Refused(failure),
-        None if kind == TransactionKind::PlainWrites => Mode::Plain,
-        None => Mode::Downgraded(reason),
-    };
-    match (kind, facts.no_majority.clone()) {
-        (TransactionKind::MultiKey | TransactionKind::ComputedWrites, _) if !facts.quorums_overlap => Mode::Plain,
+    match (kind, facts.no_majority) {
+        (TransactionKind::MultiKey, _) if !facts.quorums_overlap => Mode::Plain,
         (TransactionKind::MergingCommands, _) if facts.is_regional => Mode::Plain,
         (_, None) => Mode::Isolated,
-        // One of its keys is sure to fail, so running key by key could only leave the command half done.
-        (TransactionKind::MultiKey, Some(failure)) if !facts.can_lock && !facts.has_plain_quorums => {
-            Mode::Refused(failure)
-        }
-        (TransactionKind::PlainWrites | TransactionKind::MultiKey, _) => relaxed("it can run key by key"),
-        (TransactionKind::MergingCommands, _) if facts.has_plain_quorums => relaxed("all its writes merge"),
-        (TransactionKind::Commands, _) if facts.has_plain_quorums && facts.is_best_effort => {
-            relaxed("its database is best-effort")
-        }
-        (TransactionKind::ComputedWrites, Some(failure)) => match relaxed("its database is best-effort") {
-            Mode::Downgraded(_) if !facts.is_best_effort => Mode::Refused(failure),
-            mode => mode,
-        },
+        (TransactionKind::PlainWrites, _) if facts.is_best_effort => Mode::Plain,
+        _ if facts.is_best_effort && kind.may_run_unisolated() => Mode::Downgraded,
+        (_, Some(failure)) if facts.may_be_cut_off => Mode::Waiting(failure),
         (_, Some(failure)) => Mode::Refused(failure),
     }
 }

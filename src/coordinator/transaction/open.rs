@@ -3,10 +3,8 @@
 //! # Contract
 //! - A key that was not declared is locked when it is first used, or just before the commit if the work is optimistic.
 //! - A transaction that has [failed](Open::failure) runs no more operations, and cannot commit.
-//! - A full disk or a lost slot makes the transaction fail, with exceptions for commands that can run key by key.
-//! - If an operation does not fit into the workspace, a script or stream write fails. Any other transaction commits what it
-//!   has and continues *in place*: it keeps its locks, and writes directly to the replicas. It stays isolated, but a crash
-//!   can leave it incomplete. It confirms its locks before each batch of writes, and stops if they are gone.
+//! - A full disk, a lost slot or an operation that does not fit into the workspace makes the transaction fail.
+//! - After a [flush](super::flush_record) in the transaction, each key of that database is deleted when it is next used.
 
 mod operations;
 mod commit;
@@ -17,10 +15,11 @@ use super::footprint::{Footprint, LOCK_BYTES};
 use super::locks::Lock;
 use super::mode::TransactionKind;
 use super::unlocked::Unlocked;
+use crate::coordinator::barrier::Guard;
+use crate::coordinator::holds::Hold;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::pubsub::held::{Held, HeldMessage};
 use crate::coordinator::pubsub::{PubSub, Received};
-use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::census::Census;
 use crate::dynamo::interest::Changes;
@@ -33,9 +32,10 @@ use crate::replica::write::workspace::{Size, Workspace};
 use crate::runtime::offload;
 use crate::storage::commit::unsynced::UnsyncedReads;
 use foldhash::HashSet;
+use indexmap::IndexSet;
 use std::pin::{Pin, pin};
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, oneshot};
@@ -61,8 +61,6 @@ pub struct Open {
     pub now_ms: u64,
     /// The offset of the cluster time at that moment, if the time was uncertain.
     uncertain_offset_ms: Option<i64>,
-    /// Whether the transaction may abort after it has run commands, and so has to hold its messages back.
-    pub may_abort: bool,
     /// The messages that the transaction publishes if it commits.
     pub(super) messages: parking_lot::Mutex<Vec<HeldMessage>>,
     /// The transaction's memory account.
@@ -75,8 +73,12 @@ pub struct Open {
     pub(in crate::coordinator) changes: parking_lot::Mutex<Changes>,
     pub(super) state: Mutex<State>,
     failure: OnceLock<Failure>,
-    /// Whether the transaction has left its workspace, so that a failure no longer undoes it.
-    is_in_place: AtomicBool,
+    /// The hold of a transaction that may flush or swap databases.
+    pub(in crate::coordinator) hold: OnceLock<Arc<Hold>>,
+    /// The stored databases that it has flushed (bit 0 is database 0).
+    flushed: AtomicU16,
+    /// Their keys that it has deleted since.
+    emptied: parking_lot::Mutex<IndexSet<StorageKey>>,
     /// Whether a script is waiting for other nodes to count their subscribers.
     is_counting: AtomicBool,
     /// Whether the script of an `EXEC` is using keys optimistically.
@@ -105,11 +107,12 @@ pub(super) struct Alone {
     pub(super) declared: Lock,
     /// The locks of undeclared keys, and those keys.
     pub(super) others: (Vec<Lock>, HashSet<Token>),
-    /// The transaction's writes so far, for which ring changes and garbage collection wait. `None` if they go directly
-    /// to the store.
+    /// The transaction's writes so far, for which ring changes and garbage collection wait. `None` once they are applied.
     pub(super) workspace: Option<(Workspace, EpochGuard)>,
-    /// Prevents snapshots while the transaction writes in place.
-    pub(super) commit_guard: Option<CommitGuard>,
+    /// Makes `KEYS` and `DBSIZE` wait while the writes to several keys are committed.
+    pub(super) barrier_guard: Option<Guard>,
+    /// Whether the commit is fsynced, whatever its policy is.
+    pub(super) needs_fsync: bool,
     /// The earlier writes that the transaction may have read before their fsync.
     pub(super) unsynced: UnsyncedReads,
 }
@@ -134,16 +137,10 @@ impl Open {
         ticket: Option<Arc<Ticket>>,
         replica: &Replica,
     ) -> Open {
-        let may_abort = kind.needs_workspace()
-            || kind == TransactionKind::PlainWrites
-            || matches!(state, State::Member(..))
-            || !replica.is_writable()
-            || replica.is_rebuilding();
         Open {
             kind,
             now_ms,
             uncertain_offset_ms: (!replica.clock.time.is_certain()).then(|| replica.clock.time.offset_ms()),
-            may_abort,
             footprint,
             declared_count,
             ticket,
@@ -151,7 +148,9 @@ impl Open {
             changes: Default::default(),
             state: Mutex::new(state),
             failure: OnceLock::new(),
-            is_in_place: AtomicBool::new(false),
+            hold: OnceLock::new(),
+            flushed: AtomicU16::new(0),
+            emptied: Default::default(),
             is_counting: AtomicBool::new(false),
             is_speculating: AtomicBool::new(false),
             has_stale_reads: AtomicBool::new(false),
@@ -165,9 +164,15 @@ impl Open {
         self.failure.get()
     }
 
-    /// Whether the transaction has left its workspace.
-    pub fn is_in_place(&self) -> bool {
-        self.is_in_place.load(Relaxed)
+    /// The stored databases that the transaction has flushed (bit 0 is database 0).
+    pub fn flushed(&self) -> u16 {
+        self.flushed.load(Relaxed)
+    }
+
+    /// Makes the keys that these databases have now look absent to the rest of the transaction.
+    pub(in crate::coordinator) fn note_flush(&self, databases: u16) {
+        self.flushed.fetch_or(databases, Relaxed);
+        self.emptied.lock().retain(|key| databases >> key.database() & 1 == 0);
     }
 
     /// Whether the next attempt has to [declare](super::TransactionOptions::writes_stream) a write to a stream.
@@ -200,7 +205,7 @@ impl Open {
         self.messages.lock().push((published, report));
         let usage = self.footprint.update(|usage| usage.bookkeeping += bytes);
         // The commands of an `EXEC` are already bounded by `client-query-buffer-limit`.
-        if !usage.fits(self.footprint.limit()) && self.kind.needs_workspace() {
+        if !usage.fits(self.footprint.limit()) && self.kind.has_script() {
             self.fail(Failure::TransactionTooLarge);
         }
     }
@@ -249,7 +254,6 @@ impl Open {
 
     /// Marks the transaction as failed, and returns its first failure.
     fn fail_with(&self, failure: Failure) -> Failure {
-        let failure = if self.is_in_place.load(Relaxed) { Failure::Interrupted(Box::new(failure)) } else { failure };
         self.failure.get_or_init(|| failure).clone()
     }
 
@@ -265,11 +269,11 @@ impl State {
         if let State::Member(turn, _) = self { Some(turn.group()) } else { None }
     }
 
-    /// This node's workspace, unless the transaction writes in place or has ended.
+    /// This node's workspace, unless the transaction has ended.
     fn workspace(&mut self) -> Option<&mut Workspace> {
         match self {
             State::Alone(Alone { workspace, .. }) => workspace.as_mut().map(|(workspace, _)| workspace),
-            State::Member(turn, _) => turn.group().workspace(),
+            State::Member(turn, _) => Some(turn.group().workspace()),
             State::Unlocked(unlocked) => Some(&mut unlocked.workspace),
             State::Ended => None,
         }
@@ -348,10 +352,10 @@ impl Open {
             pubsub: pubsub.clone(),
             messages: parking_lot::Mutex::new(messages),
             request: self.ticket.as_ref().map(|ticket| ticket.id),
-            is_repeatable: is_forwarded && !self.is_in_place(),
+            is_repeatable: is_forwarded,
         });
         if let State::Member(turn, written) = state
-            && (!is_forwarded || self.is_in_place() || !written.is_empty())
+            && (!is_forwarded || !written.is_empty())
         {
             turn.group().messages.push(held.clone());
         }
@@ -364,6 +368,7 @@ impl Open {
 pub struct Savepoint {
     messages: usize,
     discovered: usize,
+    emptied: usize,
 }
 
 /// Savepoints, which let a script start again while its transaction keeps its locks and its earlier writes.
@@ -371,10 +376,11 @@ pub struct Savepoint {
 /// A script within an `EXEC` also uses one to *speculate*: it reads undeclared keys optimistically, and they are locked
 /// in batches. If one of those reads was stale, the script is rolled back and runs again with the keys locked.
 impl Open {
-    /// Sets a savepoint for the writes to this node's workspace. Returns `None` if the transaction writes in place.
+    /// Sets a savepoint for the writes to this node's workspace. Returns `None` if the transaction is busy or has ended.
     pub fn savepoint(&self) -> Option<Savepoint> {
         self.state.try_lock().ok()?.workspace()?.set_savepoint();
-        Some(Savepoint { messages: self.messages.lock().len(), discovered: self.discovered_count() })
+        let (messages, emptied) = (self.messages.lock().len(), self.emptied.lock().len());
+        Some(Savepoint { messages, discovered: self.discovered_count(), emptied })
     }
 
     /// Undoes the messages and the writes to this node's workspace since a savepoint, which stays valid.
@@ -384,6 +390,7 @@ impl Open {
         if let Some(workspace) = state.workspace() {
             workspace.roll_back();
         }
+        self.emptied.lock().truncate(savepoint.emptied);
         let freed: usize =
             self.messages.lock().drain(savepoint.messages..).map(|(message, _)| held_bytes(&message)).sum();
         let drafts = state.size();

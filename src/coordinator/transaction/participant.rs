@@ -25,6 +25,7 @@ mod serving;
 
 use super::locks::{LockSet, Locks};
 use super::scope::{Scope, spare_token};
+use crate::coordinator::barrier::Barriers;
 use crate::coordinator::first_homes::FirstHomes;
 use crate::coordinator::ledger::SharedLedger;
 use crate::coordinator::peers::Peers;
@@ -32,11 +33,10 @@ use crate::coordinator::read_leases::ReadLeases;
 use crate::coordinator::request::catch_up::CatchUps;
 use crate::coordinator::write_gate::WriteGate;
 use crate::domain::causality::{Hlc, NodeTag};
-use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
-use crate::domain::policy::Policy;
 use crate::dynamo::lock_table::Keys;
-use crate::dynamo::message::transaction::{GroupHeader, GroupId, LoggedDraft, Response, Write};
+use crate::dynamo::message::pops::Pop;
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, LoggedDraft, Request, Response, Write};
 use crate::dynamo::transaction::receipt::ApplyLog;
 use crate::dynamo::transaction::voter::{Group, Voter};
 use crate::membership::view::View;
@@ -45,6 +45,7 @@ use crate::replica::gc::in_flight::EpochGuard;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::{Memory, Share};
 use crate::storage::commit::store::Fsync;
+use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -64,9 +65,12 @@ const ABORTED_MAX: usize = 4096;
 /// The memory for commits that wait for a catch-up. Further ones are refused, and a later catch-up brings their writes.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 
+/// Returns the pops that a request commits, each with its encoded elements.
+pub(in crate::coordinator) type PopsOf = Box<dyn Fn(&Request) -> Vec<(Pop, Bytes)> + Send + Sync>;
+
 /// The groups in which this node takes part.
 pub struct Participant {
-    pub(super) peers: Peers,
+    pub(in crate::coordinator) peers: Peers,
     pub(super) replica: Arc<Replica>,
     pub(super) first_homes: Arc<FirstHomes>,
     memory: Arc<Memory>,
@@ -75,6 +79,9 @@ pub struct Participant {
     waiting_room: Semaphore,
     pub(in crate::coordinator) locks: Arc<Locks>,
     pub(in crate::coordinator) write_gate: Arc<WriteGate>,
+    pub(in crate::coordinator) barriers: Barriers,
+    /// Finds the popped elements that have to travel with a request.
+    pub(in crate::coordinator) pops_of: OnceLock<PopsOf>,
     pub(in crate::coordinator) ledger: Arc<SharedLedger>,
     /// The leases that a transaction has to revoke, or that spare it a confirmation.
     pub read_leases: Arc<ReadLeases>,
@@ -120,6 +127,8 @@ impl Participant {
             waiting_room: Semaphore::new(WAITING_BYTES_MAX),
             locks,
             write_gate: Arc::default(),
+            barriers: Barriers::default(),
+            pops_of: OnceLock::new(),
             own_groups: OwnGroups::default(),
             recovered: AtomicU64::new(0),
             unsure_waits: AtomicU64::new(0),
@@ -140,11 +149,17 @@ impl Participant {
         self.state.lock().has_open_votes() || self.locks.drafts.has_fences() || self.has_lost_drafts()
     }
 
-    /// Whether plain commands may ignore the group that holds a key here, because a majority that its recovery needs is
-    /// unreachable. Strict majority quorums never do, because the group may still commit and undo their writes.
-    pub(in crate::coordinator) fn may_overtake(&self, view: &View, policy: Policy, key: Token) -> bool {
-        (policy.sloppy || !policy.uses_majorities() || is_broken(Mutation::StrictWriteOvertakes))
-            && self.state.lock().groups.values().any(|entry| entry.held.is_stuck(view) && entry.held.holds(key))
+    /// Whether a key is held here by a group that cannot be recovered, because a majority that it needs is unreachable.
+    pub(in crate::coordinator) fn is_stuck(&self, view: &View, key: Token) -> bool {
+        self.state.lock().groups.values().any(|entry| entry.held.is_stuck(view) && entry.held.holds(key))
+    }
+
+    /// Whether a group on several keys is open here that none of these nodes is executing.
+    pub(in crate::coordinator) fn has_groups_outside(&self, nodes: &[NodeTag]) -> bool {
+        self.state.lock().groups.iter().any(|(id, Entry { held, .. })| {
+            (held.is_being_recovered || !nodes.contains(&id.executor))
+                && held.keys.iter().map(|keys| keys.len()).sum::<usize>() != 1
+        })
     }
 
     /// The group that holds a key here, unless its executor is the `ignored` one.
@@ -173,14 +188,10 @@ impl Participant {
 
     /// The drafts of a group that is still running. If there are none yet, they start with the transaction `member`.
     pub(super) fn hosted_drafts(&self, id: GroupId, member: u16) -> Option<Arc<HostedDrafts>> {
-        let new = || Hosted {
-            workspace: Some(Workspace::for_group(&self.replica, id.executor)),
-            next_step: 0,
-            member,
-            _memory: None,
-        };
         let mut state = self.state.lock();
         let entry = state.groups.get_mut(&id).filter(|entry| !entry.has_ended())?;
+        let workspace = || Some(Workspace::for_group(&self.replica, id.executor, entry.header.is_within_region));
+        let new = || Hosted { workspace: workspace(), next_step: 0, member, _memory: None };
         Some(entry.held.drafts.get_or_insert_with(|| Arc::new(new().into())).clone())
     }
 

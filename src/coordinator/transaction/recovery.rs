@@ -5,11 +5,13 @@
 //!   unless the executor says that it is still running. A false suspicion only aborts the group.
 //! - A recovery unlocks no key before every write is on a majority of its home nodes, or on all those that were not
 //!   declared dead.
+//! - It publishes the [flushes](super::flush_record) of the group before it unlocks its keys.
 //! - A failed recovery is repeated until the group has ended. A node does not interfere if another node is already
 //!   recovering the group.
 
 use super::calls::Calls;
 use super::distribution::{Distribution, Learners};
+use super::flush_record;
 use super::footprint::LOCK_BYTES;
 use super::participant::{Entry, Participant};
 use super::scope::Scope;
@@ -205,6 +207,9 @@ impl Participant {
                     }
                     if !is_applied {
                         return Err(Unresolved::of_keys(&view, group, writes.iter().map(|write| &write.key)));
+                    }
+                    if !self.publish_flushes(flush_record::in_writes(&writes)).await {
+                        return Err(Unresolved::default());
                     }
                     writes.iter().for_each(|write| self.replica.report_late_copy(&write.key));
                 }

@@ -1,7 +1,8 @@
 //! Finds the home nodes that vote on a transaction.
 //!
 //! Usually all N of them do. In a database of the kind `local`, only the three *voters* of the executor's region do,
-//! which also order that region's plain writes. The other home nodes are [learners](super::distribution::Learners).
+//! which also order that region's plain writes. So do the voters of a `regional` database, for a group of plain writes.
+//! The other home nodes are [learners](super::distribution::Learners).
 //!
 //! # Contract
 //! - All nodes find the same voters for a group, because they depend only on its header and on the rings.
@@ -15,6 +16,7 @@ use crate::coordinator::request::placement::{VOTERS, homes, is_local, is_local_i
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
+use crate::domain::policy::Policy;
 use crate::domain::ring_config::MemberList;
 use crate::dynamo::message::transaction::GroupHeader;
 use crate::dynamo::transaction::homes::{Homes, Nodes, majority, voters};
@@ -26,6 +28,8 @@ pub struct Scope {
     executor: NodeTag,
     /// Whether the first region votes too, although the executor is in another.
     pub includes_first_region: bool,
+    /// Whether the group has only plain writes, which a regional database orders within each region.
+    pub is_within_region: bool,
     /// Whether spare voters are asked. Otherwise they count as learners.
     pub asks_spares: bool,
 }
@@ -38,6 +42,15 @@ pub fn homes_of(view: &View, key: &StorageKey) -> Homes {
 /// Whether a database is local in either ring.
 pub fn has_local_database(view: &View) -> bool {
     lists(view).any(|list| !list.regions.is_empty() && list.quorums.iter().any(|quorums| quorums.is_local()))
+}
+
+/// Whether a database is regional, with as many voters in each region as a local one.
+pub fn has_regional_voters(view: &View, database: u8) -> bool {
+    view.has_regions() && has_three_voters(view.policy(database)) && !is_local(view, database)
+}
+
+fn has_three_voters(policy: Policy) -> bool {
+    policy.within_region().is_some_and(|within| within.n == VOTERS)
 }
 
 /// Whether a spare has to vote in a node's place. The suspicions of others do not count, because after a cut, each region
@@ -94,18 +107,26 @@ fn all_homes(view: &View, key: &StorageKey) -> Homes {
 impl Scope {
     /// The scope of a node's transactions that write no streams.
     pub fn at(executor: NodeTag) -> Scope {
-        Scope { executor, includes_first_region: false, asks_spares: true }
+        Scope { executor, includes_first_region: false, is_within_region: false, asks_spares: true }
+    }
+
+    /// The scope of a node's group that may have only plain writes.
+    pub fn of_node(executor: NodeTag, is_within_region: bool) -> Scope {
+        Scope { is_within_region, ..Scope::at(executor) }
     }
 
     /// The scope in which any node recovers a group.
     pub fn of(group: &GroupHeader) -> Scope {
-        Scope { includes_first_region: group.includes_first_region, ..Scope::at(group.id.executor) }
+        Scope {
+            includes_first_region: group.includes_first_region,
+            ..Scope::of_node(group.id.executor, group.is_within_region)
+        }
     }
 
     /// The scope of a group that this node starts now.
-    pub fn new(view: &View, writes_stream: bool) -> Scope {
-        let own = Scope::at(view.own().tag);
-        if !has_local_database(view) {
+    pub fn new(view: &View, writes_stream: bool, is_within_region: bool) -> Scope {
+        let own = Scope::of_node(view.own().tag, is_within_region);
+        if !has_local_database(view) && !is_within_region {
             return own;
         }
         let is_in_first = |list: &MemberList| {
@@ -120,9 +141,25 @@ impl Scope {
         }
     }
 
+    /// Like [`local_lists`], for the rings in which one region orders this group's writes to a database.
+    #[inline]
+    fn regional_lists(self, view: &View, database: u8) -> [Option<&MemberList>; 2] {
+        if !self.is_within_region {
+            return local_lists(view, database);
+        }
+        let is_regional = |list: &MemberList, policies: &[Policy]| {
+            !list.regions.is_empty() && has_three_voters(policies[usize::from(database)])
+        };
+        let (ring, other) = (&view.configuration.ring, view.configuration.other.as_ref().zip(view.other.as_ref()));
+        [
+            is_regional(ring, &view.policies).then_some(ring),
+            other.filter(|(list, other)| is_regional(list, &other.policies)).map(|(list, _)| list),
+        ]
+    }
+
     #[inline]
     pub fn homes(self, view: &View, key: &StorageKey) -> Homes {
-        match local_lists(view, key.database()) {
+        match self.regional_lists(view, key.database()) {
             [None, None] if view.has_regions() => self.global_homes(view, key),
             [None, None] => all_homes(view, key),
             lists => self.local_homes(view, &all_homes(view, key), lists),
@@ -183,16 +220,16 @@ impl Scope {
     pub fn orders_stream(self, view: &View, key: &StorageKey) -> bool {
         self.includes_first_region
             || local_lists(view, key.database()).iter().all(Option::is_none)
-            || !Scope::new(view, true).includes_first_region
+            || !Scope::new(view, true, false).includes_first_region
     }
 
     /// The region under whose actor a key is written, if its database is local in either ring. A draft's host may know a
     /// later ring than its executor, and the shared actor is safe only if that executor has read a global majority.
     #[inline]
     pub fn writing_region<'a>(self, view: &'a View, key: &StorageKey) -> Option<&'a str> {
-        let [read, other] = local_lists(view, key.database());
+        let [read, other] = self.regional_lists(view, key.database());
         let list = read.or(other).filter(|_| !is_broken(Mutation::RegionsShareActor))?;
-        let homes = Scope::at(self.executor).homes(view, key);
+        let homes = Scope::of_node(self.executor, self.is_within_region).homes(view, key);
         Some(region_in(view, list, *if read.is_some() { &homes.read } else { &homes.other }.first()?))
     }
 }

@@ -7,9 +7,9 @@ use crate::coordinator::ledger::SharedLedger;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::change::Ballot;
 use crate::dynamo::message::transaction::{Decision, GroupHeader, Record, Request, Response, Write};
-use crate::dynamo::transaction::homes::{Nodes, majority};
+use crate::dynamo::transaction::homes::Nodes;
 use crate::dynamo::transaction::placement::Placement;
-use crate::dynamo::transaction::votes::{Poll, Tally, is_unchallenged};
+use crate::dynamo::transaction::votes::{Poll, Tally};
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::offload;
@@ -136,19 +136,6 @@ impl Participant {
             tally = phase.poll.count(response).unwrap_or(tally);
         }
         tally
-    }
-
-    /// Whether a majority of the acceptors confirms that no recovery of a group has begun.
-    pub(super) async fn is_unchallenged(self: &Arc<Self>, view: &View, group: &GroupHeader) -> bool {
-        let (request, mut missing) =
-            (Request::Vote(group.clone(), Ballot::default(), None), majority(group.acceptors.len()));
-        let mut calls = self.ask_acceptors(view, group, (Ballot::default(), None), request, &[]).await.calls;
-        while missing > 0
-            && let Some((_, response)) = calls.next().await
-        {
-            missing -= usize::from(is_unchallenged(&response));
-        }
-        missing == 0
     }
 
     /// Runs the accept phase of a commit with the acceptors and the witnesses. Also returns whether a majority of each

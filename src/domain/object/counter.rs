@@ -264,7 +264,7 @@ impl<V: Value> Object<V> {
         match self.siblings.iter().find(|sibling| sibling.dot == entry.sibling) {
             Some(sibling) => {
                 let mut dots = increment_dots(&sibling.increments).chain(tracked_dots(&sibling.increments));
-                dots.any(|dot| dot.actor == entry.actor && dot.hlc >= entry.hlc)
+                sibling.dot == entry.dot() || dots.any(|dot| dot.actor == entry.actor && dot.hlc >= entry.hlc)
             }
             None => self.context.covers(&entry.sibling),
         }

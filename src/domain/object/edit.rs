@@ -60,6 +60,8 @@ pub struct Editor<'a, V> {
     pub doubtful: &'a dyn Fn(&Sibling<V>) -> bool,
     /// Whether increments are [tracked](super::tracked).
     pub tracks: bool,
+    /// Whether increments are [revisions](super::revision).
+    pub revises: bool,
 }
 
 /// Why nothing was changed.
@@ -400,6 +402,10 @@ impl<V: Value> Session<'_, '_, V> {
                 amount,
             )
         };
+        if self.editor.revises && matches!(kind, Kind::Hash | Kind::SortedSet) {
+            let value = result(self.object);
+            return self.revise(kind, name, value);
+        }
         let has_floats = |sibling: &Sibling<V>| {
             sibling.increments.iter().any(|(_, _, sum)| matches!(sum, Sum::Decimal(_))) && sibling.is_named(kind, name)
         };
@@ -411,8 +417,22 @@ impl<V: Value> Session<'_, '_, V> {
         self.increment(kind, name, Some(amount.into()), result)
     }
 
+    /// Replaces the value that readers see of a member, and keeps its deadline and its rivals.
+    fn revise(&mut self, kind: Kind, name: &Bytes, value: Bytes) -> Result<(), NotEdited> {
+        let (dot, now_ms) = (self.dot()?, self.editor.now_ms);
+        self.object.remove(|sibling| sibling.field_expiry.has_passed(now_ms) && sibling.is_named(kind, name));
+        let read = self.object.siblings.iter().rfind(|sibling| sibling.is_named(kind, name));
+        let (read, deadline) = read.map(|read| (read.dot, read.field_expiry.deadline())).unzip();
+        read.into_iter().for_each(|read| self.object.remove_read(read, now_ms));
+        self.put_at(dot, Name { kind, name: name.clone() }, value, deadline.flatten());
+        Ok(())
+    }
+
     /// Adds whatever gives a member this value.
     fn count_to(&mut self, kind: Kind, name: &Bytes, value: Bytes) -> Result<(), NotEdited> {
+        if self.editor.revises {
+            return self.revise(kind, name, value);
+        }
         let now_ms = self.editor.now_ms;
         let step = match self.object.live(now_ms).filter(|sibling| sibling.is_named(kind, name)).last() {
             Some(shown) => {

@@ -58,7 +58,7 @@ impl FieldExpiry {
     }
 
     #[inline]
-    pub(super) fn has_passed(self, now_ms: u64) -> bool {
+    pub fn has_passed(self, now_ms: u64) -> bool {
         self.deadline().is_some_and(|at| at <= now_ms)
     }
 

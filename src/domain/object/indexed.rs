@@ -333,7 +333,7 @@ impl Indexed {
         self.members.get(entry::key(self.kind, name))
     }
 
-    fn has_rival(&self, name: &[u8]) -> bool {
+    pub fn has_rival(&self, name: &[u8]) -> bool {
         !self.rivals.named(name).is_empty()
     }
 

@@ -25,6 +25,7 @@ use super::field_expiry::earlier;
 use super::value::Value;
 use super::{Object, Register, Sibling};
 use crate::domain::causality::Hlc;
+use crate::domain::collection::Kind;
 use crate::domain::fault_injection::{Mutation, is_broken};
 
 /// When each sibling of an object expires.
@@ -140,6 +141,17 @@ impl<V: Value> Object<V> {
     pub fn expiry(&self, now_ms: u64) -> Option<u64> {
         let deadlines = self.deadlines();
         self.shown(now_ms).and_then(|shown| deadlines.register(shown).1)
+    }
+
+    /// Whether the key has expired but is still stored, or is a hash with such a field.
+    pub fn has_expired_value(&self, now_ms: u64) -> bool {
+        match self.shown(now_ms) {
+            None => self.has_value(),
+            Some(shown) => {
+                shown.kind() == Some(Kind::Hash)
+                    && self.siblings.iter().any(|field| field.value.is_some() && field.field_expiry.has_passed(now_ms))
+            }
+        }
     }
 
     /// Removes the expired siblings from the result of a read, so that they stay hidden if it is judged at an earlier time.

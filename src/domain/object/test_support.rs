@@ -50,7 +50,7 @@ pub(crate) fn editor_of<V: 'static>(
     now_ms: u64,
     timestamp: &mut dyn FnMut(Hlc) -> Option<Hlc>,
 ) -> Editor<'_, V> {
-    Editor { actor, writer: actor.node, now_ms, timestamp, doubtful: &|_| false, tracks: false }
+    Editor { actor, writer: actor.node, now_ms, timestamp, doubtful: &|_| false, tracks: false, revises: false }
 }
 
 /// A simulated home node.
@@ -110,8 +110,15 @@ impl Home {
         };
         let writer = NodeTag(self.node);
         let actor = super::request::actor_of(writer, self.actor_epoch);
-        let editor =
-            &mut Editor { actor, writer, now_ms, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
+        let editor = &mut Editor {
+            actor,
+            writer,
+            now_ms,
+            timestamp: &mut timestamp,
+            doubtful: &|_| false,
+            tracks: false,
+            revises: false,
+        };
         let edited = object.edit(write, expiry, editor)?;
         self.object = object;
         Ok(edited)

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::ops::Range;
+use std::time::Duration;
 
 /// The common prefix of the channels of keyspace events.
 const EVENT_PREFIX: &[u8] = b"__key";
@@ -105,6 +106,17 @@ pub enum Request {
     Relay(NodeId, Published, Option<(MessageId, Sender)>),
     /// The empty response shows that the receiver has passed on all earlier messages.
     Barrier,
+    /// Reports messages that may not have reached the receiver. The response is empty. This needs protocol level 9.
+    Missed(Vec<Miss>),
+}
+
+/// Messages that a node may have missed.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Miss {
+    /// Whether their channel is a shard channel, and its name. `None` stands for any channel.
+    pub channel: Option<(bool, Bytes)>,
+    /// How long ago the last of them was published.
+    pub age: Duration,
 }
 
 /// Asks how many subscribers would receive a message.

@@ -122,4 +122,13 @@ request_kinds! {
     ReadLease = 95,
     /// Like [`RequestKind::Forward`], for reads whose results the receiver has to confirm with the holders of leases.
     LeasedRead = 96,
+    /// Like [`RequestKind::Put`], for operations that go ahead of a transaction that no majority can decide. This and the
+    /// following kinds need protocol level 9.
+    SloppyPut = 97,
+    /// Like [`RequestKind::ReadOnly`], for such operations.
+    SloppyRead = 98,
+    /// A request to hold commands or commits back: [`super::hold`].
+    Hold = 99,
+    /// Like [`RequestKind::Transaction`], preceded by the [popped elements](super::pops) of its commit.
+    TransactionWithPops = 100,
 }

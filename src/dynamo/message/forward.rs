@@ -39,7 +39,7 @@ use super::data::read_key;
 use super::data_plane::{DATA, RequestKind};
 use super::failover::{put_trailer, take_trailer};
 use super::operation::{
-    Basis, Counted, Edit, EditResult, Edited, Failure, Operation, OperationKind, Outcome, Put, Work,
+    Basis, Counted, Edit, EditResult, Edited, Failure, LocalOptions, Operation, OperationKind, Outcome, Put, Work,
 };
 use super::transaction::RequestId;
 use crate::domain::causality::{Actor, Context, Dot, Hlc, NodeTag};
@@ -55,6 +55,9 @@ use bytes::Bytes;
 const VALUE: u8 = 1;
 const EXPIRY: u8 = 2;
 const ID: u8 = 4;
+
+/// The bit of W that marks the read of a `DYN.*` command. Release 0.8 caps W at N, and needs none for a read.
+const DYNAMO: u8 = 0x80;
 
 const AMOUNT_BYTES: usize = 8;
 const NUMBER_BYTES_MIN: usize = 1;
@@ -206,7 +209,7 @@ fn read_outcome(reader: &mut Reader<'_>, is_step: bool) -> Result<Outcome, Damag
 fn put_key_and_quorums(out: &mut Vec<u8>, operation: &Operation) {
     put_bytes(out, operation.key.as_bytes());
     put_u8(out, operation.r.unwrap_or(0));
-    put_u8(out, operation.w.unwrap_or(0));
+    put_u8(out, operation.w.unwrap_or(0) | if operation.kind.is_read() && operation.is_dynamo() { DYNAMO } else { 0 });
 }
 
 fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
@@ -354,7 +357,9 @@ fn put_context(out: &mut Vec<u8>, context: &Context) {
 fn read_operation(reader: &mut Reader<'_>, is_step: bool) -> Result<Operation, Damaged> {
     let key = read_key(reader)?;
     let quorum = |byte: u8| (byte != 0).then_some(byte);
-    let (r, w) = (quorum(reader.u8()?), quorum(reader.u8()?));
+    let (r, w) = (quorum(reader.u8()?), reader.u8()?);
+    let (local, w) =
+        (LocalOptions { allows_fallbacks: w & DYNAMO != 0, ..LocalOptions::default() }, quorum(w & !DYNAMO));
     let kind = match reader.u8()? {
         0 => OperationKind::Get,
         1 => OperationKind::Put(read_put(reader)?),
@@ -379,7 +384,7 @@ fn read_operation(reader: &mut Reader<'_>, is_step: bool) -> Result<Operation, D
         }
         _ => return Err(Damaged::Malformed("act")),
     };
-    Ok(Operation { key, kind, r, w, local: Default::default() })
+    Ok(Operation { key, kind, r, w, local })
 }
 
 fn read_counted(reader: &mut Reader<'_>) -> Result<Counted, Damaged> {

@@ -37,9 +37,11 @@ pub struct Operation {
 pub struct LocalOptions {
     /// Groups the operations of one command. Within a batch, operations with the same number must run atomically.
     pub joint: Option<std::num::NonZeroU32>,
-    /// Whether fallback nodes alone may answer the read. This is safe for `DYN.*` commands, because their context
-    /// records which versions they have seen.
+    /// Whether the operation is a read of a `DYN.*` command, which fallback nodes alone may answer. That is safe because its
+    /// context records which versions it has seen. This is the only option that is forwarded.
     pub allows_fallbacks: bool,
+    /// Whether the operation is a read that runs again as a transaction if it finds an expired value, which that deletes.
+    pub deletes_expired: bool,
     /// Whether the operation is a `SET` whose read has reached fewer than R home nodes.
     pub is_unchecked: bool,
     /// Whether an earlier `SET` of the batch has just read the key from a quorum.
@@ -69,6 +71,12 @@ impl Operation {
             Operation { kind: OperationKind::Sequence(steps), .. } => steps,
             operation => std::slice::from_mut(operation),
         }
+    }
+
+    /// Whether the operation belongs to a `DYN.*` command, which names the versions that it replaces.
+    #[inline]
+    pub fn is_dynamo(&self) -> bool {
+        if self.kind.is_read() { self.local.allows_fallbacks } else { !self.kind.needs_first_home() }
     }
 
     /// Whether the operation is a read of a backup or an export, which uses the connection's snapshot if there is one.
@@ -336,16 +344,6 @@ impl OperationKind {
                 work => matches!(work, Work::Resolve { .. }),
             },
             _ => false,
-        }
-    }
-
-    /// Whether the operation computes its result from the old value, so that it would hide a concurrent edit.
-    pub fn needs_majority(&self) -> bool {
-        let OperationKind::Edit(edit) = self else { return false };
-        match &edit.work {
-            Work::Run(requests) => !requests.iter().all(Request::commutes),
-            Work::Update(requests) => requests.iter().any(|request| request.needs_value),
-            Work::Write { .. } | Work::Resolve { .. } | Work::Expire(_) => false,
         }
     }
 
@@ -639,7 +637,7 @@ pub enum Failure {
     Aborted,
     /// The outcome of a transaction is unknown. It takes effect completely or not at all.
     InDoubt,
-    /// A script exceeded the size limits of a transaction; nothing was applied.
+    /// A transaction exceeded its size limits; nothing was applied.
     TransactionTooLarge,
     /// A script of a transaction was killed or exceeded a limit; nothing was applied.
     ScriptStopped,
@@ -647,10 +645,15 @@ pub enum Failure {
     OutdatedNode(String),
     /// The first home has no memory for a forwarded write yet; nothing was applied. The sender tries again.
     Deferred,
-    /// A transaction that was writing in parts failed for this reason. This failure is never sent to a peer.
-    Interrupted(Box<Failure>),
+    /// Keeps the positions of the later variants.
+    Unused(Unused),
     /// Too few home nodes responded to know the key's value; nothing was applied.
     ValueUnknown,
     /// The outcome depends on the time, about which the nodes' clocks disagree; nothing was applied.
     ClocksDisagree,
+    /// This node has learned of a flush or swap only while the operation ran. This failure is never sent to a peer.
+    MissedReset {
+        /// Whether a write has taken effect. Otherwise nothing was applied.
+        has_run: bool,
+    },
 }

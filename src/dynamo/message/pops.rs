@@ -56,7 +56,7 @@ impl Pop {
 
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Message {
-    /// Makes an acceptor log the encoded elements.
+    /// Makes an acceptor of release 0.8 log the encoded elements. Later ones get them with the proposal.
     Hold(Pop, Bytes),
     /// Makes a holder delete the elements. The executor passes it on to the acceptors.
     Forget(PopId),

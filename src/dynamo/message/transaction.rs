@@ -44,22 +44,27 @@ pub struct GroupHeader {
     pub needs_fsync: bool,
     /// Whether the first region votes on its keys in local databases, in addition to the executor's region.
     pub includes_first_region: bool,
+    /// Whether only the executor's region votes on its keys in regional databases. This needs protocol level 9.
+    pub is_within_region: bool,
 }
 
-/// The two flags share one byte, with `needs_fsync` as its lowest bit.
+/// The flags share one byte, with `needs_fsync` as its lowest bit.
 impl Serialize for GroupHeader {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let flags = u8::from(self.needs_fsync) | u8::from(self.includes_first_region) << 1;
+        let flags = u8::from(self.needs_fsync)
+            | u8::from(self.includes_first_region) << 1
+            | u8::from(self.is_within_region) << 2;
         (&self.id, &self.acceptors, flags).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for GroupHeader {
     fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<GroupHeader, D::Error> {
-        let (id, acceptors, flags @ 0..4u8) = <(GroupId, Arc<[NodeTag]>, u8)>::deserialize(deserializer)? else {
+        let (id, acceptors, flags @ 0..8u8) = <(GroupId, Arc<[NodeTag]>, u8)>::deserialize(deserializer)? else {
             return Err(serde::de::Error::custom("a group has unknown flags"));
         };
-        Ok(GroupHeader { id, acceptors, needs_fsync: flags & 1 != 0, includes_first_region: flags & 2 != 0 })
+        let [needs_fsync, includes_first_region, is_within_region] = [1, 2, 4].map(|bit| flags & bit != 0);
+        Ok(GroupHeader { id, acceptors, needs_fsync, includes_first_region, is_within_region })
     }
 }
 
@@ -419,6 +424,27 @@ impl Response {
 }
 
 impl Request {
+    /// Whether the request brings a command closer to its reply, unlike those that only end what has been decided.
+    pub fn advances_command(&self) -> bool {
+        match self {
+            Request::Lock(..) | Request::LockAndFetch(..) | Request::Reserve(..) | Request::Confirm(..) => true,
+            Request::Propose(..) | Request::ProposeRecorded(..) | Request::Offer(..) | Request::OfferAgain(_) => true,
+            Request::Vote(_, ballot, Some(Decision::Commit(_))) => *ballot == Ballot::default(),
+            _ => false,
+        }
+    }
+
+    /// The group whose commit the request proposes, and its writes.
+    pub fn proposed(&self) -> Option<(GroupId, &[Write])> {
+        match self {
+            Request::Propose(group, writes)
+            | Request::ProposeRecorded(group, writes, ..)
+            | Request::Vote(group, _, Some(Decision::Commit(writes))) => Some((group.id, writes)),
+            Request::Offer(draft, _) => Some((draft.id, &draft.writes)),
+            _ => None,
+        }
+    }
+
     /// Encodes the request as the body of a frame.
     pub fn body(&self) -> Vec<u8> {
         let mut body = Vec::with_capacity(USUAL_BYTES);

@@ -50,7 +50,7 @@ pub enum Event {
     Postponed(Failure),
     /// The round could not provide this.
     Needs(Need),
-    /// The transaction has found no majority, and the write merges.
+    /// The transaction has found no majority, and the database is best-effort.
     Partitioned,
     /// The origin has stopped waiting.
     ClaimDenied,

@@ -33,10 +33,8 @@ pub struct Poll<'a> {
     pub limits: Limits,
     /// Whether a voter is worth another offer.
     pub responds: &'a dyn Fn(u16) -> bool,
-    /// Whether fallback nodes could count toward W.
-    pub has_fallback: bool,
-    /// Whether a peer confirms that the key has lost its majority, or its database is best-effort.
-    pub is_split: bool,
+    /// Whether the database is best-effort, and has fallback nodes that could count toward W.
+    pub may_go_unchecked: bool,
     /// Whether other nodes can call this one, but not the other way round.
     pub cannot_call: bool,
     /// The number of home nodes besides this one.
@@ -182,15 +180,15 @@ impl Draft {
         if poll.elapsed < offers_end {
             effects.reoffers = self.votes.reoffer(poll.responds);
         }
-        let may_commit = poll.has_fallback && self.votes.allows_unchecked(self.effect);
+        let may_commit = poll.may_go_unchecked && self.votes.allows_unchecked(self.effect);
         // A broken link may return, and an origin that is recovering the draft relies on this node's vote.
-        let mut patience = if may_commit || poll.cannot_call { poll.limits.partition_wait } else { poll.limits.round };
+        let mut patience = if poll.cannot_call { poll.limits.partition_wait } else { poll.limits.round };
         // A node that got no offer may be just returning. It can decide an open draft, but not a lost vote.
         if self.votes.nodes().count() < poll.other_homes && !poll.cannot_call {
             patience = patience.max(offers_end);
         }
         match self.votes.count(Vote::Pending) {
-            0 if may_commit && poll.is_split => (self.stage, effects.claims) = (Stage::Claiming, true),
+            0 if may_commit => (self.stage, effects.claims) = (Stage::Claiming, true),
             0 if poll.elapsed >= patience => self.decide(Decision::Abandon, effects),
             _ => {}
         }

@@ -133,8 +133,8 @@ impl Votes {
         nodes
     }
 
-    /// Whether a draft that stays in doubt may be [committed unchecked](Decision::CommitUnchecked) in a network
-    /// partition. Otherwise it has to be abandoned.
+    /// Whether a draft that stays in doubt may be [committed unchecked](Decision::CommitUnchecked) in a best-effort
+    /// database. Otherwise it has to be abandoned.
     pub fn allows_unchecked(&self, effect: Effect) -> bool {
         effect == Effect::Overwrites || (effect == Effect::Merges && self.count(Vote::Refused) == 0)
     }

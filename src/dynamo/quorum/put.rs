@@ -21,8 +21,10 @@ pub struct Wanted {
     pub other: Option<Thresholds>,
     /// Whether a replica must fsync the write before it counts, whatever its `appendfsync` is.
     pub sync: bool,
-    /// Whether fallbacks count.
+    /// Whether fallback nodes get the copies of the home nodes that fail.
     pub sloppy: bool,
+    /// How many fallback nodes count toward W in each ring.
+    pub fallbacks_max: u8,
     /// Whether a home node was declared dead. Its fallback node has usually become a home node of the next ring. So that
     /// the write can succeed whenever it could before, any node then counts in place of a ring's failed home nodes.
     pub has_dead_home: bool,
@@ -75,7 +77,8 @@ impl Put {
             let may = |node: &Candidate| {
                 node.is_home_in(ring) || (wanted.sloppy && !node.is_home()) || wanted.shares_fallbacks()
             };
-            let reachable = countable(&candidates, needs.n, may);
+            let homes = countable(&candidates, needs.n, |node| node.is_home_in(ring));
+            let reachable = countable(&candidates, needs.n, may).min(homes.saturating_add(wanted.fallbacks_max));
             if reachable < needs.w {
                 return Err(TooFew { reachable, needed: needs.w });
             }
@@ -238,7 +241,7 @@ impl Put {
 
     /// Whether another node could still be asked in the place of one that is late.
     pub fn has_spare(&self) -> bool {
-        self.wanted.sloppy && self.unused_fallback().is_some()
+        self.wanted.sloppy && self.wanted.fallbacks_max > 0 && self.unused_fallback().is_some()
     }
 
     /// The position of the first reachable fallback node that has not been sent the write.
@@ -250,7 +253,8 @@ impl Put {
     /// Counts nodes that may count towards the quorum of a ring.
     fn count(&self, ring: Ring, of: impl Fn(&State) -> bool) -> u8 {
         let nodes = self.states.iter().enumerate().filter(|(at, state)| of(state) && self.counts(*at, ring));
-        let mut count = nodes.count();
+        let homes = nodes.clone().filter(|(at, _)| self.candidates[*at].is_home_in(ring)).count();
+        let mut count = nodes.count().min(homes + usize::from(self.wanted.fallbacks_max));
         if self.wanted.shares_fallbacks() {
             let homes = self.candidates.iter().zip(&self.states).filter(|(node, _)| node.is_home_in(ring));
             count = count.min(homes.filter(|(_, state)| of(state) || **state == State::Failed).count());

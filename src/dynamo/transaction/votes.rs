@@ -68,12 +68,6 @@ impl Votes {
     }
 }
 
-/// Whether the response to a prepare phase under the executor's own ballot shows that no recovery has reached the
-/// acceptor. Such a phase is always outbid and logs nothing, but the response names the proposer that holds the promise.
-pub fn is_unchallenged(response: &Response) -> bool {
-    *response == Response::Outbid(Ballot { round: 1, ..Ballot::default() })
-}
-
 /// The result of one phase.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Tally {

@@ -14,7 +14,7 @@ pub mod size;
 use super::increment::Reading;
 use super::packed::PackedChange;
 use super::update::{unchanged, work_for};
-use super::{NotStored, WriteTerms, keyed};
+use super::{NotStored, WriteTerms, expired, keyed};
 use crate::domain::causality::{Context, Hlc};
 use crate::domain::collection::{AccessPattern, EncodedReply, Request};
 use crate::domain::key::StorageKey;
@@ -139,6 +139,15 @@ impl Draft {
     /// The draft's object, if it is decoded.
     pub fn object(&self) -> Option<&Object<Held>> {
         if let Form::Decoded(record) = &self.form { Some(&record.object) } else { None }
+    }
+
+    /// See [`Replica::removal_of_expired`].
+    pub fn removal_of_expired(&self, now_ms: u64) -> Option<Work> {
+        match &self.form {
+            Form::Untouched(_) | Form::Packed(..) => expired::removal_from_record(&self.encoded()?, now_ms),
+            Form::Decoded(record) => expired::removal_from(&record.object, now_ms),
+            Form::Paged(paged) => expired::removal_from_index(&paged.indexed, now_ms),
+        }
     }
 
     /// Whether the key has no record, and no write has changed that.
@@ -386,7 +395,7 @@ impl Draft {
         requests: &[update::Request],
         now_ms: u64,
     ) -> Result<Outcome, NotStored> {
-        let Evaluated { replies, update } = match &self.form {
+        let Evaluated { replies, update, is_edit } = match &self.form {
             Form::Paged(paged) if !paged.indexed.is_over(now_ms) => {
                 let state = KeyState { content: Content::Collection, expiry: paged.indexed.expiry() };
                 replica.evaluate_on(state, requests, now_ms)
@@ -401,8 +410,13 @@ impl Draft {
             _ => replica.evaluate_updates((key, &self.record(replica, key)?.object), requests, now_ms),
         }?;
         let Some(work) = work_for(update) else { return Err(unchanged(replies)) };
+        let edited = self.object().filter(|_| is_edit && replica.is_ordered(key.database()));
+        let rivals = edited.map_or_else(Vec::new, |object| object.unread_rivals(now_ms));
         match self.change(replica, key, &Edit::kind(work), now_ms) {
             Ok(Outcome::Edited(edited)) => {
+                if let Form::Decoded(record) = &mut self.form {
+                    record.object.keep_rivals(rivals);
+                }
                 Ok(Outcome::Edited(Box::new(Edited { result: EditResult::Replies(replies), ..*edited })))
             }
             Err(NotStored::Unchanged(_)) => Err(unchanged(replies)),

@@ -133,9 +133,13 @@ impl Replica {
         if edit.seen.as_ref().is_some_and(|seen| seen.is_touched(key, object, now_ms)) {
             return Err(NotStored::Raced);
         }
+        let mut rivals = Vec::new();
         let (replies, decided) = match &edit.work {
             Work::Update(requests) if !self.counts_updates(key.database(), requests) => {
-                let Evaluated { replies, update } = self.evaluate_updates((key, object), requests, now_ms)?;
+                let Evaluated { replies, update, is_edit } = self.evaluate_updates((key, object), requests, now_ms)?;
+                if is_edit && self.is_ordered(key.database()) {
+                    rivals = object.unread_rivals(now_ms);
+                }
                 let Some(work) = work_for(update) else { return Err(unchanged(replies)) };
                 (Some(replies), Some(work))
             }
@@ -169,7 +173,11 @@ impl Replica {
         let found = (is_simulated()
             && matches!(work, Work::Write { .. })
             && (work.deletes() || work.clears() || decided.is_some()))
-        .then(|| editing.object.clone());
+        .then(|| {
+            let mut found = editing.object.clone();
+            found.siblings.retain(|sibling| !rivals.iter().any(|rival| rival.dot == sibling.dot));
+            found
+        });
         let work_replies = editing.apply(work)?;
         if let Some(found) = found.filter(|found| editing.is_changed && !found.has_members())
             && let Some(minted) = editing.object.siblings.iter().find(|sibling| !sibling.is_counter_tombstone())
@@ -177,6 +185,7 @@ impl Replica {
             crate::replica::inspection::note_minted(key, minted, &found, None, None);
         }
         let RecordEdit { object, first, is_changed, entry, .. } = editing;
+        object.keep_rivals(rivals);
         let result = edit.work.result(replies.unwrap_or(work_replies), is_changed);
         let context = object.context.clone();
         if !is_changed {
@@ -255,7 +264,7 @@ impl RecordEdit<'_> {
     fn count(&mut self, requests: &[update::Request]) -> Result<Vec<EncodedReply>, NotStored> {
         let mut all_replies = Vec::with_capacity(requests.len());
         for run in requests.chunk_by(|one, next| increments_string(one) == increments_string(next)) {
-            let Evaluated { replies, update } =
+            let Evaluated { replies, update, .. } =
                 self.replica.evaluate_updates((self.key, self.object), run, self.now_ms)?;
             all_replies.extend(replies);
             let rest = match update {
@@ -304,7 +313,10 @@ impl RecordEdit<'_> {
         if request.frees_space && reply.is_ok() {
             writes.extend(self.replica.expired_removals(self.object, request, self.now_ms));
         }
-        self.replica.make_mergeable(self.key.database(), request, &mut writes);
+        let has_rivals = |kind, name: &[u8]| {
+            self.object.siblings.iter().filter(|sibling| sibling.is_named(kind, name)).nth(1).is_some()
+        };
+        self.replica.make_mergeable(self.key.database(), request, &mut writes, has_rivals);
         match self.write(&writes, None) {
             Err(Failure::CollectionFull { .. }) => Ok(Err(TOO_LONG.to_owned())),
             Err(Failure::PositionFull) => Ok(Err(TOO_DEEP.to_owned())),

@@ -2,7 +2,8 @@
 //! read.
 //!
 //! # Contract
-//! - Like every write, the sum is recorded under the actor in this node's record (see [`crate::replica`]). If this node
+//! - Where one majority orders the writes, the result is a [revision](crate::domain::object::revision).
+//! - Elsewhere, like every write, the sum is recorded under the actor in this node's record (see [`crate::replica`]). If this node
 //!   may have lost its counter entry, it starts a new entry under a new actor rather than continue the old one. The
 //!   amounts that other replicas hold for the old entry therefore still count.
 //! - An increment never adds to a sibling that another node may have garbage-collected, because it would be
@@ -20,6 +21,7 @@ use crate::domain::object::value::Held;
 use crate::domain::object::{Object, Sibling};
 use crate::dynamo::message::operation::Failure;
 use crate::replica::Replica;
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use smallvec::SmallVec;
 
@@ -75,12 +77,20 @@ impl Replica {
             Err(NotAdded::ActorFull) => (timestamp, object.increment(&named(timestamp), conflict, doubtful)),
             added => (actor_epoch, added),
         };
-        let added = added.map_err(|why| match why {
+        let (numbers, mut entry) = added.map_err(|why| match why {
             NotAdded::Collection => Failure::WrongType,
             NotAdded::NotInteger => Failure::NotInteger,
             NotAdded::Overflow | NotAdded::ActorFull => Failure::Overflow,
         })?;
-        Ok((Record { actor_epoch: Some(actor_epoch), object }, added))
+        if self.is_ordered(key.database()) {
+            let found = is_simulated().then(|| object.clone());
+            entry = object.revise_counter(entry, self.tag, now_ms);
+            if let Some((mut found, minted)) = found.zip(object.siblings.last()) {
+                found.siblings.retain(|old| object.siblings.iter().all(|kept| kept.dot != old.dot));
+                crate::replica::inspection::note_minted(key, minted, &found, None, None);
+            }
+        }
+        Ok((Record { actor_epoch: Some(actor_epoch), object }, (numbers, entry)))
     }
 
     /// Prepares a read result for merging with `held`. A home node fails if the result is too old: see

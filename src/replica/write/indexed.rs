@@ -302,7 +302,7 @@ impl IndexEdit<'_> {
         if writes.is_empty() {
             return Ok(reply);
         }
-        self.replica.make_mergeable(self.database, request, &mut writes);
+        self.replica.make_mergeable(self.database, request, &mut writes, |_, name| self.indexed.has_rival(name));
         match self.write(&writes) {
             Ok(()) => Ok(reply),
             Err(Stop::Full) => Ok(Err(TOO_LONG.to_owned())),

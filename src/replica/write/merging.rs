@@ -7,7 +7,8 @@
 //!   the value, which keeps the record packed.
 //! - There, a value that `SET NX` or a related command creates is the base of a [shared counter](crate::domain::object::counter).
 
-use crate::domain::collection::{Change, Request, Write};
+use crate::domain::collection::{Change, Kind, Request, Write};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::update;
 use crate::dynamo::message::operation::{Edit, OperationKind, Work};
 use crate::replica::{Merging, MergingOf, Replica};
@@ -22,7 +23,13 @@ impl Replica {
     }
 
     fn merging(&self, database: u8) -> Merging {
-        self.merging.get().map_or(Merging::Ordered, |merging| merging(database))
+        self.merging.get().map_or(Merging::BestEffort, |merging| merging(database))
+    }
+
+    /// Whether an increment or an edit in a stored database is a [revision](crate::domain::object::revision).
+    #[inline]
+    pub(super) fn is_ordered(&self, database: u8) -> bool {
+        self.merging(database) == Merging::Ordered && !is_broken(Mutation::IncrementsAreNoVersions)
     }
 
     /// Whether increments in a stored database are [tracked](crate::domain::object::tracked).
@@ -32,7 +39,7 @@ impl Replica {
 
     /// Whether writes to a stored database have to merge with those of other regions.
     pub fn merges_regions(&self, database: u8) -> bool {
-        self.merging(database) != Merging::Ordered
+        matches!(self.merging(database), Merging::Concurrent | Merging::Tracked)
     }
 
     /// Whether the result of any of these updates has to be stored as an increment.
@@ -64,16 +71,27 @@ impl Replica {
         })
     }
 
-    /// Turns the write of an evaluated command into an increment, if it has to be stored as one.
+    /// Keeps the write of an evaluated command from replacing values that it has not read. It becomes an increment where regions
+    /// merge, and a revision if its member `has_rivals`.
     #[inline]
-    pub(super) fn make_mergeable(&self, database: u8, request: &Request, writes: &mut [Write]) {
+    pub(super) fn make_mergeable(
+        &self,
+        database: u8,
+        request: &Request,
+        writes: &mut [Write],
+        has_rivals: impl FnOnce(Kind, &[u8]) -> bool,
+    ) {
         if !request.merges
-            && let [Write::Change(_, changes)] = writes
+            && let [Write::Change(kind, changes)] = writes
             && let [Change::Put(member) | Change::PutExpiring(member, _)] = &changes[..]
-            && increments_member(request)
-            && self.merges_regions(database)
         {
-            changes[0] = Change::CountTo(member.clone());
+            let is_increment = increments_member(request);
+            let is_edit = is_increment || (*kind == Kind::Json && !replaces_document(request));
+            if (is_increment && self.merges_regions(database))
+                || (is_edit && has_rivals(*kind, &member.name) && self.is_ordered(database))
+            {
+                changes[0] = Change::CountTo(member.clone());
+            }
         }
     }
 }
@@ -93,6 +111,10 @@ fn creates(arguments: &[Bytes]) -> bool {
 pub(super) fn increments_string(request: &update::Request) -> bool {
     let is = |name: &[u8]| request.arguments.first().is_some_and(|first| first.eq_ignore_ascii_case(name));
     is(b"incrbyfloat") || is(b"increx")
+}
+
+fn replaces_document(request: &Request) -> bool {
+    matches!(&request.arguments[..], [name, _key, path, ..] if name.eq_ignore_ascii_case(b"json.set") && (path == "$" || path == "."))
 }
 
 fn increments_member(request: &Request) -> bool {

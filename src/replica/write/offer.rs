@@ -5,8 +5,8 @@
 //! changes many members, or finds damage, gets none and runs as a transaction.
 
 use super::draft::{Base, Draft};
-use super::keyed;
 use super::packed::PackedChange;
+use super::{expired, keyed};
 use crate::domain::causality::Hlc;
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
@@ -181,6 +181,10 @@ impl Offer {
             let new = keyed(key, &after);
             self.base = before.digest(key);
             self.state = if after.object.apart().next().is_some() {
+                // Metadata cannot carry a new value beside a large sibling.
+                if after.object.siblings.iter().any(|new| new.value.is_some() && !before.context.covers(&new.dot)) {
+                    return None;
+                }
                 Some(Offered::Metadata(after.object.clone().into_metadata().to_bytes()))
             } else {
                 whole(&new)
@@ -191,6 +195,16 @@ impl Offer {
             self.base = packed.or_else(|| Some(draft.into_record(replica, key).ok()?.object.digest(key)))?;
         }
         (!matches!(&self.state, Some(Offered::Object(object)) if is_slow_collection(object))).then_some(())
+    }
+
+    /// Whether the draft has found something expired, which would still be stored after it.
+    pub fn leaves_expired(&self, replica: &Replica, key: &StorageKey, now_ms: u64) -> bool {
+        let removal = match &self.record {
+            Some(record) => expired::removal_from_record(record, now_ms),
+            None => replica.read_indexed(key, 0, |indexed| expired::removal_from_index(indexed, now_ms)).flatten(),
+        };
+        // Any write replaces a key that has expired as a whole.
+        removal.is_some_and(|removal| self.state.is_none() || !removal.deletes())
     }
 
     /// A [`patch`] that turns the base into the new state, if that is much smaller.

@@ -174,7 +174,7 @@ impl Replica {
         if let Some(held) = &old.held {
             (state.content, state.expiry) = (Content::String(Bytes::new()), held.register().1);
         }
-        let Evaluated { replies, update } = self.evaluate_on(state, requests, now_ms).ok()?;
+        let Evaluated { replies, update, .. } = self.evaluate_on(state, requests, now_ms).ok()?;
         // As in a decoded edit, a new actor takes a timestamp of its own.
         let next_write = || {
             let actor = self.actor(old.epoch, now_ms, old.highest()).ok()?;
@@ -219,8 +219,13 @@ impl Replica {
         let write = self.next_write(&old, terms.now_ms)?;
         let mut new = old.held.as_ref().map_or_else(|| SoleString::counter(write, self.tag), Packed::sole_string);
         let numbers = new.increment(amounts, write)?;
+        let (is_revision, mut digits) = (self.is_ordered(key.database()), itoa::Buffer::new());
+        if is_revision {
+            let value = digits.format(numbers.iter().rev().find_map(|number| *number)?).as_bytes();
+            new = self.overwriting((key, &old), write, value, new.register.1);
+        }
         let entry = Entry { sibling: new.dot, actor: write.actor, hlc: write.hlc };
-        let (mut stored, new) = old.replace(key, (&new, write, true), note);
+        let (mut stored, new) = old.replace(key, (&new, write, !is_revision), note);
         stored.counted = Some(Box::new(Counted { numbers, context: stored.context.clone(), entry }));
         Some((Ok(stored), Some(new)))
     }

@@ -114,7 +114,7 @@ impl Replica {
         let state = KeyState { content: Content::Collection, expiry: self.probe_indexed(key)?.expiry(now_ms) };
         // Read the clock again. With an earlier time, a repeated `EXPIRE` could shorten the expiry, which rewrites
         // every member.
-        let Evaluated { replies, update } = match self.evaluate_on(state, requests, self.clock.now_ms()) {
+        let Evaluated { replies, update, .. } = match self.evaluate_on(state, requests, self.clock.now_ms()) {
             Ok(evaluated) => evaluated,
             Err(failure) => return Some(Err(failure.into())),
         };

@@ -7,6 +7,7 @@
 
 pub use super::draft::size::Size;
 use super::draft::{Base, Draft};
+use super::expired;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
@@ -14,7 +15,7 @@ use crate::domain::object::record::{is_large_collection, is_string};
 use crate::domain::object::request::transaction_epoch;
 use crate::domain::object::{Object, paged_bytes_min};
 use crate::domain::policy::{Conflict, Policy};
-use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{Failure, Operation, OperationKind, Outcome, Work};
 use crate::dynamo::message::transaction::Write;
 use crate::replica::Replica;
 use crate::runtime::offload;
@@ -35,6 +36,8 @@ pub struct Workspace {
     gc_watermark: Hlc,
     /// In a cluster, the node that runs the group.
     executor: Option<NodeTag>,
+    /// Whether the group is ordered only within its executor's region, although its database is regional.
+    pub is_within_region: bool,
     /// Whether the group is a draft, which writes under this node's own actor unless other regions write its keys too.
     is_draft: bool,
     /// In a cluster, undoes the current transaction of the group.
@@ -106,14 +109,20 @@ impl Workspace {
             needs_fsync: false,
             gc_watermark: replica.gc_watermark().max(Hlc(1)),
             executor: None,
+            is_within_region: false,
             is_draft: false,
             undo: None,
         }
     }
 
     /// An empty workspace for a group of cluster transactions.
-    pub fn for_group(replica: &Replica, executor: NodeTag) -> Workspace {
-        Workspace { executor: Some(executor), undo: Some(UndoLog::default()), ..Workspace::new(replica) }
+    pub fn for_group(replica: &Replica, executor: NodeTag, is_within_region: bool) -> Workspace {
+        Workspace {
+            executor: Some(executor),
+            is_within_region,
+            undo: Some(UndoLog::default()),
+            ..Workspace::new(replica)
+        }
     }
 
     /// Declares, before the first write, that the group commits as a draft or not at all.
@@ -222,6 +231,15 @@ impl Workspace {
             let size = Size { memory: size_of::<Slot>() + slot.draft.size().memory, encoded: 0 };
             self.size = self.size.plus(size);
             self.drafts.insert(key.clone(), Slot { is_pinned: true, size, ..slot });
+        }
+    }
+
+    /// The work that removes what has expired in a key, if anything has.
+    pub fn removal_of_expired(&self, replica: &Replica, key: &StorageKey, now_ms: u64) -> Option<Work> {
+        match (self.drafts.get(key), self.borrowed.get(key)) {
+            (Some(slot), _) => slot.draft.removal_of_expired(now_ms),
+            (None, Some(copy)) => expired::removal_from(&decode_borrowed(replica, key, copy).ok()?, now_ms),
+            (None, None) => replica.removal_of_expired(key, now_ms),
         }
     }
 

@@ -7,7 +7,7 @@ use crate::command::Server;
 use crate::config::value::ClusterViewEvents;
 use crate::coordinator::pubsub::Subscribers;
 use crate::domain::key;
-use crate::dynamo::message::audience::{Channels, Count, Counted};
+use crate::dynamo::message::audience::{Channels, Count, Counted, Miss};
 use crate::dynamo::message::publish::{Names, Published, Subscribed, Survey};
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
@@ -84,6 +84,24 @@ impl Subscribers for LocalSubscribers {
             Channels::named(register.subscribed(Kind::Channel, None).chain(register.subscribed(Kind::Shard, None)));
         channels.add(&Channels::matching(register.subscribed(Kind::Pattern, None)));
         channels.with_events(register.wants_events())
+    }
+
+    fn disconnect(&self, Miss { channel, age }: &Miss) {
+        let Some(server) = self.0.upgrade() else { return };
+        let (register, mut clients) = (server.clients.subscriptions.read(), Vec::new());
+        match channel {
+            Some((shard, name)) => register.receivers(*shard, name, |client, _| clients.push(client.clone())),
+            None => clients.extend(register.all().cloned()),
+        }
+        drop(register);
+        for client in clients.iter().filter(|client| client.since.elapsed() >= *age && !client.is_killed()) {
+            tracing::warn!(
+                id = client.id,
+                address = client.address,
+                "disconnected a subscriber that may have missed a message while another node could not reach this one"
+            );
+            client.kill();
+        }
     }
 }
 

@@ -91,8 +91,6 @@ section! {
         => counter("dynamis_forwarded_in_total", "Operations received from another coordinator."),
     "transactions": stats.transactions.sum()
         => counter("dynamis_transactions_total", "Transactions that committed."),
-    "transactions_in_place": stats.transactions_in_place.load(Relaxed)
-        => counter("dynamis_transactions_in_place_total", "Transactions that a crash could have left incomplete."),
     "transactions_spread": stats.transactions_spread.load(Relaxed)
         => counter("dynamis_transactions_spread_total", "Transactions that wrote keys with different home nodes."),
     "route_unlocked_batches": stats.unlocked_batches.sum()

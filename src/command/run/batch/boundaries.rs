@@ -26,27 +26,17 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
     /// See [`Host::is_boundary`].
     pub(super) fn has_boundary_before(&self, next: usize) -> bool {
         let is_open = self.isolation.is_open() || matches!(self.attempt, Attempt::Running(..));
-        self.isolation.in_place_from == Some(next)
-            || (next >= self.isolation.end
-                && self.ready_replies.is_empty()
-                && (is_open
-                    || self.may_forward_script(next)
-                    || self.starts_transaction(next)
-                    || self.block(next).is_some()
-                    || self.starts_scripts(next)))
+        next >= self.isolation.end
+            && self.ready_replies.is_empty()
+            && (is_open
+                || self.may_forward_script(next)
+                || self.starts_transaction(next)
+                || self.block(next).is_some()
+                || self.starts_scripts(next))
     }
 
     /// See [`Host::cross_boundary`].
     pub(super) async fn cross_boundary_before(&mut self, next: usize) {
-        if self.isolation.in_place_from.take().is_some() {
-            if let Err(refusal) = self.isolation.continue_in_place().await {
-                // A flush would otherwise take effect although its transaction has failed.
-                for position in &self.order[next..self.isolation.end] {
-                    self.pending[*position].refusal = Some(Box::new(refusal.clone()));
-                }
-            }
-            return;
-        }
         if self.proxied.is_some() {
             self.isolation.record_replies(self.session, &self.pending, (self.lookups.hits, self.lookups.misses));
         }
@@ -212,6 +202,7 @@ impl<P> RequestBatch<'_, P> {
             && command.takes(arguments.len())
             && session.is_logged_in()
             && coordinator.can_lock_plain_writes(
+                session.stored(),
                 coordinator.session_policy(session.stored(), (session.scope.r, session.scope.w)),
                 command.keys_in(arguments).map(|key| Token::of(key)),
             )

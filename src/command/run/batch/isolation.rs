@@ -16,15 +16,14 @@ use crate::command::table::{self, Command, Entry, Found, flag};
 use crate::coordinator::Coordinator;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::open::Commit;
-use crate::coordinator::transaction::{Transaction, TransactionOptions};
+use crate::coordinator::transaction::{Transaction, TransactionOptions, flush_record};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::transaction::queue::Sharing;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::runtime::offload;
-use crate::session::Session;
-use std::cell::LazyCell;
+use crate::session::{PortKind, Session};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -44,8 +43,6 @@ pub struct Isolation {
     open: Option<(Range<usize>, Transaction)>,
     /// The first subcommand after the latest transaction.
     pub end: usize,
-    /// The child of the open `EXEC` before which the transaction has to continue in place.
-    pub in_place_from: Option<usize>,
     /// Why the latest failed commit has failed.
     pub failure: Option<Failure>,
     /// The mutex only makes the batch `Sync`.
@@ -91,13 +88,25 @@ pub fn options(
     let mut keys = if kind.is_none() { session.watches.keys() } else { Vec::new() };
     let is_lone_command = requests.len() == 1 && keys.is_empty();
     let (mut has_script, mut needs_majority, mut writes, mut merges) = (false, false, false, keys.is_empty());
-    let (mut writes_stream, mut has_pinned) = (false, false);
+    let (mut writes_stream, mut has_pinned, mut flushed, mut swapped) = (false, false, 0, 0);
     for Request { arguments } in requests {
         let Found::Command(Entry { command, .. }) = table::find(arguments) else { continue };
         if command.name == "select" {
             index = arguments.get(1).and_then(|argument| database(argument).ok()).unwrap_or(index);
         }
         keys.extend(command.keys_in(arguments).map(|key| StorageKey::any(databases.stored(index), key)));
+        if command.flushes() {
+            flushed |= if command.name == "flushall" && session.port_kind == PortKind::Plain {
+                u16::MAX
+            } else {
+                1 << databases.stored(index)
+            };
+        } else if command.swaps_databases() {
+            arguments[1..]
+                .iter()
+                .filter_map(|argument| database(argument).ok())
+                .for_each(|index| swapped |= 1 << databases.stored(index));
+        }
         has_script |= command.runs_script();
         needs_majority |= command.needs_majority();
         writes_stream |= command.writes_stream();
@@ -105,6 +114,8 @@ pub fn options(
         writes |= command.is(flag::WRITE);
         merges &= !command.is(flag::WRITE | flag::READONLY) || command.merges(arguments);
     }
+    keys.extend(flush_record::keys(flushed));
+    let resets: u16 = flushed | swapped;
     let kind = match kind {
         // The script opens its own transaction, which can start again and so locks undeclared keys in batches.
         None if has_script && is_lone_command => return None,
@@ -115,15 +126,20 @@ pub fn options(
         None if merges => TransactionKind::MergingCommands,
         None => TransactionKind::Commands,
     };
-    let sharing = if has_script { Sharing::SameKeys } else { Sharing::Freely };
+    let sharing = match (resets, has_script) {
+        (0, false) => Sharing::Freely,
+        (0, true) => Sharing::SameKeys,
+        _ => Sharing::Never,
+    };
     Some(TransactionOptions {
         keys,
         kind,
         quorums: (session.scope.r, session.scope.w),
         writes: writes || has_script,
         writes_stream,
-        // A script in an `EXEC` waits long for its undeclared keys, and writing in place needs the locks from the start.
-        may_repeat: may_repeat && !has_script && !has_pinned,
+        // A script in an `EXEC` waits long for its undeclared keys, and a scan or flush needs the locks from the start.
+        may_repeat: may_repeat && !has_script && !has_pinned && resets == 0,
+        resets,
         sharing,
         first_attempt: None,
         holder: session.read_budget.holder.clone(),
@@ -151,6 +167,7 @@ impl Isolation {
         may_repeat: bool,
     ) -> Result<(), Reply> {
         offload::begin_if(session.transaction.as_ref().is_some_and(|queue| offload::is_large(queue.len(), 0))).await;
+        coordinator.await_resets().await;
         let options = match &session.transaction {
             Some(queue) => options(coordinator, session, queue.requests(), None, may_repeat),
             None => options(coordinator, session, &requests[positions.clone()], kind, may_repeat),
@@ -210,31 +227,6 @@ impl Isolation {
     /// Discards the open transaction, if there is one.
     pub fn abort(&mut self) {
         self.open = None;
-    }
-
-    /// The first command of an `EXEC` that cannot use the workspace: it changes the store directly, or reads it after a write.
-    /// Reads do not count beside a script, which must be able to fail without a trace.
-    pub fn first_in_place(&self, queue: &[Request]) -> Option<usize> {
-        self.open.as_ref()?;
-        let commands = || {
-            queue
-                .iter()
-                .enumerate()
-                .filter_map(|(at, request)| Some((at, table::find(&request.arguments).entry()?.command)))
-        };
-        let (mut has_written, has_script) =
-            (false, LazyCell::new(|| commands().any(|(_, command)| command.runs_script())));
-        let (at, _) = commands().find(|(_, command)| {
-            has_written |= command.is(flag::WRITE);
-            command.writes_store() || (has_written && command.reads_store() && !*has_script)
-        })?;
-        Some(at)
-    }
-
-    /// See [`Transaction::continue_in_place`].
-    pub async fn continue_in_place(&self) -> Result<(), Reply> {
-        let Some((_, transaction)) = &self.open else { return Ok(()) };
-        transaction.continue_in_place().await.map_err(failure::reply)
     }
 
     /// Whether there is a commit to wait for.

@@ -4,7 +4,6 @@
 //! the `EXEC`s.
 
 use crate::command::acl::check::Denied;
-use crate::command::cluster::redirect;
 use crate::command::observe::executed::Executed;
 use crate::command::run::timings::{Reading, Timings};
 use crate::command::table::{self, Entry};
@@ -86,10 +85,6 @@ impl PendingReply {
 
     pub fn runs_queue(&self) -> bool {
         self.found.is_some_and(|entry| entry.command.runs_queue())
-    }
-
-    pub fn translate_for_cluster_view(&mut self) {
-        self.reply = self.reply.take().map(redirect::translate_error);
     }
 
     /// Whether the reply is complete, and can therefore be sent before the batch ends.

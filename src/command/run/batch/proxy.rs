@@ -73,6 +73,7 @@ async fn serve(server: &Arc<Server>, session: &mut Session, body: Bytes) -> Opti
     let (header, requests) = message::decode_request(&body)?;
     let Header { shape, keys, databases, database, quorums: (r, w), .. } = header;
     let (coordinator, user) = (&server.coordinator, header.user.and_then(|name| server.users.get(&name)));
+    coordinator.await_resets().await;
     let stored = databases.stored(database);
     let policy = coordinator.session_policy(stored, (r, w));
     let agrees = databases == coordinator.databases()
@@ -85,7 +86,7 @@ async fn serve(server: &Arc<Server>, session: &mut Session, body: Bytes) -> Opti
         return None;
     }
     coordinator.routing.detect_collisions(&keys, stored);
-    session.scope = Scope { databases, database, r, w };
+    session.scope = Scope { databases, database, r, w, uses_dynamo: false };
     session.user = user.unwrap_or_else(|| User::anybody(true));
     session.protocol = if header.is_resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
     session.client.no_touch.store(header.no_touch, Relaxed);
@@ -168,7 +169,7 @@ impl RequestBatch<'_, Detached> {
                 // Any other command is here for the order of its keyspace events.
                 options(&self.requests[..], kind.or(Some(TransactionKind::PlainWrites)))
             }
-            // These kinds are never downgraded and never write in place, so a failure leaves no trace.
+            // These kinds are never downgraded, so a failure leaves no trace.
             Shape::Mixed => options(&self.requests[..], None).map(|options| match options.kind.has_script() {
                 true => self.with_busy_keys(TransactionOptions { kind: TransactionKind::OptimisticScripts, ..options }),
                 false => TransactionOptions { kind: TransactionKind::StrictCommands, ..options },

@@ -15,7 +15,7 @@ use crate::coordinator::request::read_budget::ReadBudget;
 use crate::domain::allowance::{Account, Claim, Refused, UNCOUNTED_BYTES};
 use crate::resp::reply::Reply;
 use crate::runtime::memory_budget::BUDGETED_BYTES_MIN;
-use crate::session::{PortKind, Session};
+use crate::session::Session;
 
 /// A batch begins no further request once its replies take this much memory.
 const BATCH_BYTES_MAX: usize = 4 << 20;
@@ -96,9 +96,6 @@ impl EarlyReplies {
         let (mut answers, mut claim) = (Vec::new(), Claim::default());
         for pending_reply in ready {
             self.handed_over += 1;
-            if session.port_kind == PortKind::ClusterView {
-                pending_reply.translate_for_cluster_view();
-            }
             answers.extend(pending_reply.hand_over());
             claim.join(std::mem::take(&mut pending_reply.claim));
         }

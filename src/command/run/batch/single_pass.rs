@@ -153,6 +153,7 @@ fn admit(
         && session.replies == Replies::On
         && !session.is_listening()
         && !server.pause.is_on()
+        && !server.coordinator.is_resetting()
         && !server.is_loading()
         && server.coordinator.replica().clock.time.is_certain();
     if !is_plain || requests.is_empty() {
@@ -493,10 +494,8 @@ impl Pass<'_> {
             }
             for (ClientReply { reply, .. }, request) in replies.by_ref().take(run.len()) {
                 accesses::record(server, session, run[0], [&request.arguments[..]]);
-                if matches!(reply, Reply::Error(_)) && session.port_kind == PortKind::ClusterView {
-                    *reply = redirect::translate_error(std::mem::replace(reply, Reply::Null));
-                }
                 if let Reply::Error(line) = reply {
+                    super::finish_error(server, session, line);
                     stats.error(line);
                     command.failed.add(1);
                 }

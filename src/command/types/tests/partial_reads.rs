@@ -24,8 +24,15 @@ use std::collections::{BTreeSet, HashMap};
 fn indexed(held: Held) -> Option<Indexed> {
     let (actor, mut object) = (Actor { node: NodeTag(7), actor_epoch: Hlc(1) }, Object::default());
     let mut timestamp = |above: Hlc| Some(Hlc(above.0 + 1));
-    let mut editor =
-        Editor { actor, writer: actor.node, now_ms: 0, timestamp: &mut timestamp, doubtful: &|_| false, tracks: false };
+    let mut editor = Editor {
+        actor,
+        writer: actor.node,
+        now_ms: 0,
+        timestamp: &mut timestamp,
+        doubtful: &|_| false,
+        tracks: false,
+        revises: false,
+    };
     object.edit(&Write::Replace(held), None, &mut editor).unwrap();
     Indexed::of(Record { actor_epoch: None, object })
 }
@@ -74,8 +81,15 @@ fn edit(object: &mut Object<StoredValue>, writes: &[Write], (node, tracks): (u64
         last.0 += 1;
         Some(last)
     };
-    let mut editor =
-        Editor { actor, writer: actor.node, now_ms: 0, timestamp: &mut timestamp, doubtful: &|_| false, tracks };
+    let mut editor = Editor {
+        actor,
+        writer: actor.node,
+        now_ms: 0,
+        timestamp: &mut timestamp,
+        doubtful: &|_| false,
+        tracks,
+        revises: false,
+    };
     object.edit_all(writes, None, &mut editor).unwrap();
 }
 

@@ -73,6 +73,8 @@ impl Coordinator {
         {
             return None;
         }
+        let barriers = &self.participant.barriers;
+        let _command = barriers.commands.try_enter()?;
         caller.read_budget.inspect(|read_budget| set_allowances(operations, read_budget));
         let Some(mut writes) = BatchWrites::of(&self.interests, operations, caller.state, None) else {
             let pass = self.try_admit(operations.iter(), caller)?;
@@ -87,7 +89,7 @@ impl Coordinator {
             return None;
         }
         let _admitted = match self.needs_exclusion(operations.iter()) {
-            true => (None, Some(self.write_gate.try_commit()?)),
+            true => (None, Some((barriers.commits.try_enter()?, self.write_gate.try_commit()?))),
             false => (Some(self.write_gate.try_write()?), None),
         };
         let (pass, mut ran) = (self.try_admit(operations.iter(), caller), 0);

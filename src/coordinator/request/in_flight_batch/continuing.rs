@@ -6,6 +6,7 @@ use crate::coordinator::request::dispatch::Dispatch;
 use crate::coordinator::request::op::Op;
 use crate::coordinator::request::outbound::{Behind, Next, Ready};
 use crate::coordinator::request::waits::Cause;
+use crate::coordinator::transaction::admission::Access;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
@@ -63,7 +64,8 @@ impl InFlightBatch {
         let (in_flight, epoch, keys) = (self.clone(), self.epoch.upgrade(), keys().cloned().collect());
         spawn(async move {
             let me = in_flight.coordinator.glance().own().tag;
-            let (_epoch, pass) = (epoch, in_flight.coordinator.wait_for_pass(me, keys, false).await);
+            let access = Access { only_reads: false, may_overtake: in_flight.may_overtake };
+            let (_epoch, pass) = (epoch, in_flight.coordinator.wait_for_pass(me, keys, access).await);
             in_flight.resume(ready, Vec::new(), pass.as_ref().err());
         });
     }

@@ -7,6 +7,7 @@ use crate::coordinator::request::waits::Cause;
 use crate::dynamo::message::data::{Refusal, Requests, Response, looking, read_responses};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::quorum::Verdict;
+use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::runtime::env::spawn;
 use crate::storage::commit::batch::Batch;
@@ -88,16 +89,18 @@ impl InFlightBatch {
                     None => answered(),
                 }
             };
-            let kind = if self.holds_locks {
-                RequestKind::PutLocked
-            } else if self.only_reads && self.is_shared {
-                RequestKind::SharedRead
-            } else if self.only_reads {
-                RequestKind::ReadOnly
-            } else {
-                RequestKind::Put
+            let link = self.view.node(node).link.as_ref();
+            // Release 0.8 lets every request overtake.
+            let overtakes = self.may_overtake && link.is_some_and(|link| link.supports(Level::V9));
+            let kind = match (self.only_reads, overtakes) {
+                _ if self.holds_locks => RequestKind::PutLocked,
+                (true, _) if self.is_shared => RequestKind::SharedRead,
+                (true, true) => RequestKind::SloppyRead,
+                (true, false) => RequestKind::ReadOnly,
+                (false, true) => RequestKind::SloppyPut,
+                (false, false) => RequestKind::Put,
             };
-            match &self.view.node(node).link {
+            match link {
                 Some(link) => link.call_from(now, requests.into_body_as(kind), timeout, Box::new(done)),
                 None => done(Err(CallError::NotSent)),
             }

@@ -7,19 +7,17 @@
 //! - The key is locked until the last chunk is written. The result equals that of a single write, except for the order
 //!   of members in an unordered collection.
 //! - Conditions apply to the first chunk.
-//! - The chunks go to a transaction's draft, which commits all of them or none. Only if the transaction writes in place
-//!   or runs unisolated can a failure leave some of them, and it then returns [`Failure::InPart`].
+//! - The chunks go to a transaction's draft, which commits all of them or none. Only if the command runs
+//!   unisolated can a failure leave some of them, and it then returns [`Failure::InPart`].
 //! - A chunk with an unknown outcome is not retried, because it could take effect after the command, and after a later
 //!   removal of its members.
 
 use crate::coordinator::request::waits::Times;
 use crate::coordinator::{Caller, Coordinator};
-use crate::domain::allowance::DECODED_MEMBER_BYTES;
 use crate::domain::causality::Context;
 use crate::domain::collection::{Change, Collection, FieldDeadlines, Held, Kind, Member, Write};
 use crate::dynamo::message::operation::{Edit, Failure, NewExpiry, Operation, OperationKind, Outcome, Work};
 use crate::replica::write::edit::{COLLECTION_BYTES_MAX, COLLECTION_MEMBERS_MAX};
-use crate::replica::write::workspace::Size;
 use std::sync::Arc;
 use tokio::time::Instant;
 use xxhash_rust::xxh3::xxh3_64;
@@ -47,22 +45,10 @@ struct Rest {
 /// Whether an operation must be split into chunks. An operation that exceeds the size limits of a collection is not
 /// split, so that it is refused as a whole.
 pub fn needs_chunks(operation: &Operation) -> bool {
-    chunked_members(operation) > 0
-}
-
-/// The memory that the draft of a chunked write takes in addition to its encoded members.
-pub fn draft_overhead(operation: &Operation) -> Size {
-    Size { memory: chunked_members(operation) * DECODED_MEMBER_BYTES, encoded: 0 }
-}
-
-/// The number of members that an operation writes in chunks.
-fn chunked_members(operation: &Operation) -> usize {
-    let OperationKind::Edit(edit) = &operation.kind else { return 0 };
-    let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return 0 };
-    let [write @ Write::Replace(Held::Collection(Collection { members, .. }))] = &writes[..] else { return 0 };
-    let is_chunked = (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len())
-        && write.bytes() <= COLLECTION_BYTES_MAX;
-    if is_chunked { members.len() } else { 0 }
+    let OperationKind::Edit(edit) = &operation.kind else { return false };
+    let Edit { work: Work::Write { writes, .. }, is_atomic: false, .. } = &**edit else { return false };
+    let [write @ Write::Replace(Held::Collection(Collection { members, .. }))] = &writes[..] else { return false };
+    (WHOLE_MEMBERS_MAX + 1..=COLLECTION_MEMBERS_MAX).contains(&members.len()) && write.bytes() <= COLLECTION_BYTES_MAX
 }
 
 /// Leaves the first chunk in an operation that [needs chunks](needs_chunks), and returns the rest, which yields chunks
@@ -141,8 +127,7 @@ async fn write_chunks(
     let (count, now) = (operations.len(), Instant::now());
     // Large chunks suit a draft: an edit holds no mutex of the store, but copies each leaf that it touches, which
     // in an index of scores or deadlines can be every leaf.
-    let drafting = || caller.transaction().filter(|open| !open.is_in_place());
-    let chunk_members = if drafting().is_some() { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
+    let chunk_members = if caller.transaction().is_some() { WHOLE_MEMBERS_MAX } else { CHUNK_MEMBERS };
     let cutting = coordinator.replica.large_work.run(0, move || {
         let with_target =
             |operation: &mut Operation| cut(operation, chunk_members).map(|rest| (rest, operation.clone()));
@@ -163,7 +148,7 @@ async fn write_chunks(
             _ => continue,
         };
         if let Err(failure) = stored {
-            *outcome = Outcome::Failed(match drafting() {
+            *outcome = Outcome::Failed(match caller.transaction() {
                 Some(open) => {
                     // The earlier chunks must not commit.
                     open.fail(failure.clone());

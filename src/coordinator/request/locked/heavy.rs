@@ -2,13 +2,14 @@
 //!
 //! A plain operation runs on the task that receives a replica's response, under mutexes that other keys need too. A
 //! transaction works on a private draft on another thread, and its commit is applied in slices. Only the commands on
-//! its own keys wait for it. Without a majority of home nodes, they run as plain operations after all.
+//! its own keys wait for it. In a best-effort database, they run as plain operations after all if they lack a majority.
 
 use crate::coordinator::caller::CallerState;
 use crate::coordinator::request::waits::Waits;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::{Caller, Coordinator};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::transaction::queue::Sharing;
 use crate::runtime::env::spawn;
 use crate::runtime::offload;
 use std::pin::pin;
@@ -31,7 +32,8 @@ pub async fn run(coordinator: &Arc<Coordinator>, operations: Vec<Operation>, cal
             ticket: ticket.as_ref(),
             ..Caller::default()
         };
-        let ran = coordinator.run_isolated_as(TransactionKind::MultiKey, &operations, caller).await.ok_or(operations);
+        let kind = (TransactionKind::PlainWrites, Sharing::SameKeys);
+        let ran = coordinator.run_isolated_as(kind, &operations, caller).await.ok_or(operations);
         (ran, state)
     };
     let Ok((ran, state)) = spawn(async move { offload::scope(pin!(work)).await }).await else {

@@ -1,43 +1,31 @@
 //! Runs the plain writes that get no [draft](crate::coordinator::request::voted) as transactions, so that a majority decides their order.
 //!
 //! A write that is stored directly reaches its coordinator's disk first. If that node then fails, no other node can know
-//! whether the write will turn up later. That route is therefore left to weak quorums, regional databases and network
-//! partitions.
+//! whether the write will turn up later. That route is therefore left to weak quorums and best-effort databases.
 
 use crate::coordinator::request::ctx::Ctx;
-use crate::coordinator::request::placement::{homes, policy, voter_count};
-use crate::coordinator::request::plan::{MajorityFacts, is_unconditional_write};
+use crate::coordinator::request::plan::is_unconditional_write;
 use crate::coordinator::transaction::mode::TransactionKind;
 use crate::coordinator::transaction::scope::homes_of;
 use crate::coordinator::{Caller, Coordinator};
-use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::policy::Policy;
-use crate::dynamo::first_home::Contact;
+use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::transaction::queue::Sharing;
 use crate::runtime::offload;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 
-/// Gathers the facts from which the [plan](crate::coordinator::request::plan) decides whether a write runs as a transaction.
-pub fn majority_facts(ctx: &Ctx<'_>, operation: &Operation, policy: Policy, is_contested: bool) -> MajorityFacts {
-    let (coordinator, view, key) = (ctx.coordinator, ctx.view, &operation.key);
-    let is_regional = policy.n < voter_count(view, key.database());
-    let lacks_lease = |node| !view.is_distant(node) && coordinator.first_homes.contact(view, node) == Contact::Skipped;
-    let is_unsure = || coordinator.participant.is_unsure() && !is_broken(Mutation::UnsureRegionSkipsLocks);
-    let default_policy = || coordinator.session_policy(key.database(), (None, None));
-    MajorityFacts {
-        is_required: coordinator.needs_majority(operation, policy),
-        is_lost: !homes_of(view, key).has_majority(|node| !view.node(node).standing().is_lost())
-            || (coordinator.locks.is_locked(key.token())
-                && coordinator.participant.may_overtake(view, default_policy(), key.token())),
-        is_regional,
-        needs_locks: is_regional && (is_contested || is_unsure() || homes(view, key, policy.n).any(lacks_lease)),
-    }
+/// Whether a write to a best-effort database is worth a transaction: its key has a majority, and is not locked by a
+/// transaction that has lost its own.
+pub fn can_lock(Ctx { coordinator, view, .. }: &Ctx<'_>, key: &StorageKey) -> bool {
+    homes_of(view, key).has_majority(|node| !view.node(node).standing().is_lost())
+        && !(coordinator.locks.is_locked(key.token()) && coordinator.participant.is_stuck(view, key.token()))
 }
 
-/// Runs operations, and stores each outcome at the given position. Returns those that have to be stored directly.
+/// Runs operations, and stores each outcome at the given position. Returns those of a best-effort database that
+/// have found no majority.
 pub async fn run(
     coordinator: &Arc<Coordinator>,
     operations: Vec<(usize, Operation)>,
@@ -65,9 +53,6 @@ pub async fn run(
         let mut ran = result.into_iter();
         for (at, mut operation) in positions.into_iter().zip(operations) {
             match ran.next() {
-                None if coordinator.needs_majority(&operation, policy(&view, &operation)) => {
-                    outcomes[at] = Outcome::Failed(Failure::ValueUnknown);
-                }
                 None => {
                     operation.local.is_direct = true;
                     direct.push((at, operation));
@@ -93,7 +78,9 @@ async fn run_together(coordinator: &Arc<Coordinator>, operations: &[Operation], 
             outcomes.push(outcome.clone());
             continue;
         }
-        let Some((ran, _)) = coordinator.run_isolated_as(TransactionKind::PlainWrites, next, caller).await else {
+        let Some((ran, _)) =
+            coordinator.run_isolated_as((TransactionKind::PlainWrites, Sharing::Freely), next, caller).await
+        else {
             break;
         };
         match &ran[..] {

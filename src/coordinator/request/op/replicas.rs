@@ -261,12 +261,16 @@ impl Op {
     /// Forwards a read because `refuser` has a large value or a newer copy. A read of a collection goes to the first
     /// home, which is never behind.
     fn forward(&mut self, refuser: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) {
-        let (purpose, r, if_behind, avoided) = match &mut self.state {
-            OpState::Get(read_op) => {
-                (read_op.purpose.take(), read_op.machine.needed(), read_op.if_behind, read_op.avoided(ctx))
-            }
+        let (purpose, r, if_behind, avoided, local) = match &mut self.state {
+            OpState::Get(read_op) => (
+                read_op.purpose.take(),
+                read_op.machine.needed(),
+                read_op.if_behind,
+                read_op.avoided(ctx),
+                read_op.options(),
+            ),
             OpState::GetMetadata(read_op) => {
-                (read_op.purpose.take(), read_op.machine.needed(), None, read_op.avoided(ctx))
+                (read_op.purpose.take(), read_op.machine.needed(), None, read_op.avoided(ctx), read_op.options())
             }
             _ => return,
         };
@@ -278,7 +282,7 @@ impl Op {
             Purpose::Read(kind) => (kind, if_behind),
             Purpose::Write(_) | Purpose::Confirm(_) => (OperationKind::Get, None),
         };
-        let operation = Operation { key: self.key.clone(), kind, r: Some(r), w: None, local: Default::default() };
+        let operation = Operation { key: self.key.clone(), kind, r: Some(r), w: None, local };
         let node = node.unwrap_or(refuser);
         self.state = OpState::away(operation, node, ctx);
         outbound.forward(node, at);

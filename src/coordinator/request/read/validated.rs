@@ -10,7 +10,8 @@ use crate::coordinator::{Caller, Coordinator};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::policy::Policy;
-use crate::dynamo::message::operation::{Failure, LocalOptions, Operation, OperationKind, Outcome};
+use crate::dynamo::message::operation::{LocalOptions, Operation, OperationKind, Outcome};
+use crate::dynamo::transaction::queue::Sharing;
 use foldhash::HashSet;
 use std::sync::Arc;
 
@@ -45,14 +46,13 @@ pub async fn run(
     for ((at, read, before), outcome) in checked.into_iter().zip(probed) {
         match version(&read.key, &outcome) {
             Some(after) => conflicts.extend((after != before).then_some(read.local.joint)),
-            // Only fallback nodes have this key, so it could not be locked either.
-            None if matches!(outcome, Outcome::Failed(Failure::ValueUnknown)) => {}
             None => outcomes[at] = outcome,
         }
     }
     let (positions, repeated) = to_repeat(&reads, |read| conflicts.contains(&read.local.joint));
     if !repeated.is_empty()
-        && let Some((again, more)) = coordinator.run_isolated_as(TransactionKind::MultiKey, &repeated, caller).await
+        && let Some((again, more)) =
+            coordinator.run_isolated_as((TransactionKind::MultiKey, Sharing::SameKeys), &repeated, caller).await
     {
         positions.into_iter().zip(again).for_each(|(at, outcome)| outcomes[at] = outcome);
         times = times.and(more);

@@ -216,6 +216,13 @@ impl Proposal {
             declined.decline(operations);
             return None;
         };
+        if effect != Effect::Overwrites
+            && coordinator.deletes_expired(view, key.database())
+            && offer.leaves_expired(replica, &key, now_ms)
+        {
+            declined.decline(operations);
+            return None;
+        }
         let record =
             |queued: &Queued| Some(record(queued.ticket.as_ref()?.id_of(&queued.operation)?, queued.outcome.as_ref()?));
         let records: Vec<Record> = operations.iter().filter(|_| effect != Effect::None).filter_map(record).collect();

@@ -5,6 +5,7 @@
 //! response. A locked key is refused, because the transaction may be waiting for this draft at the first home.
 
 use crate::coordinator::Coordinator;
+use crate::coordinator::transaction::admission::Access;
 use crate::coordinator::transaction::scope::lock_token;
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -73,7 +74,7 @@ pub fn serve(
             }
         }
         if is_fenced {
-            let unlocked = coordinator.wait_for_pass(from, keys(&requests).cloned().collect(), true);
+            let unlocked = coordinator.wait_for_pass(from, keys(&requests).cloned().collect(), Access::READS);
             drop(timeout(FENCE_WAIT_MAX, unlocked).await);
         }
         offload::run_if(is_large, || vote(&coordinator, from, requests, trailer, responder));

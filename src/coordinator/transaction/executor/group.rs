@@ -6,12 +6,12 @@ mod durability;
 mod draft;
 mod commit;
 
+use crate::coordinator::barrier::Guard;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::pubsub::held::Held;
 use crate::coordinator::transaction::locks::LockSet;
 use crate::coordinator::transaction::participant::Participant;
 use crate::coordinator::transaction::scope::Scope;
-use crate::coordinator::write_gate::CommitGuard;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::StorageKey;
 use crate::dynamo::census::Census;
@@ -62,8 +62,10 @@ pub struct RunningGroup {
     /// The view that determines the home nodes. A ring change waits for the group's epoch.
     pub view: Arc<View>,
     epoch: EpochGuard,
-    /// Blocks snapshots from the time the group starts to commit until it ends, so any writes in place are covered too.
-    commit_guard: Option<CommitGuard>,
+    /// Blocks snapshots from the time the group starts to commit until it ends.
+    commit_guard: Option<Guard>,
+    /// Makes `KEYS` and `DBSIZE` wait for that time too, if the group writes and has several keys.
+    barrier_guard: Option<Guard>,
     /// The group's header. Its list of acceptors is empty until the first key is locked.
     header: GroupHeader,
     scope: Scope,
@@ -110,10 +112,8 @@ pub struct RunningGroup {
     has_written: bool,
     /// The highest W of the transactions that are kept.
     w: u8,
-    /// The result of the group's commit, once that has been attempted.
-    outcome: Option<Committed>,
-    /// Whether the group has committed and still holds its locks, as far as the executor knows.
-    pub holds_locks: bool,
+    /// Whether a recovery has taken the commit over, and so releases the locks.
+    is_recovered: bool,
     /// Whether one of the transactions with which the group started may write.
     may_write: bool,
     /// Whether a key whose home nodes are not the acceptors was locked without an fsync. The acceptors fsync their
@@ -123,7 +123,11 @@ pub struct RunningGroup {
 
 impl RunningGroup {
     /// Starts a group that has no keys yet. Fails if the clock lease cannot be renewed.
-    pub async fn start(participant: &Arc<Participant>, writes_stream: bool) -> Result<Box<RunningGroup>, Failure> {
+    pub async fn start(
+        participant: &Arc<Participant>,
+        writes_stream: bool,
+        is_within_region: bool,
+    ) -> Result<Box<RunningGroup>, Failure> {
         // The epoch must be entered before the view is loaded and the timestamp is taken.
         let (epoch, view, clock) =
             (participant.replica.in_flight.enter(), participant.peers.view(), &participant.replica.clock);
@@ -134,17 +138,19 @@ impl RunningGroup {
         }
         let id = GroupId { timestamp: timestamp.map_err(|_| Failure::ClockSpent)?, executor: view.own().tag };
         participant.own_groups.running.lock().insert(id);
-        let scope = Scope::new(&view, writes_stream);
+        let scope = Scope::new(&view, writes_stream, is_within_region);
         Ok(Box::new(RunningGroup {
             participant: participant.clone(),
             view,
             epoch,
             commit_guard: None,
+            barrier_guard: None,
             header: GroupHeader {
                 id,
                 acceptors: Arc::default(),
                 needs_fsync: false,
                 includes_first_region: scope.includes_first_region,
+                is_within_region,
             },
             scope,
             keys: IndexMap::default(),
@@ -154,7 +160,7 @@ impl RunningGroup {
             asked: BTreeSet::new(),
             full: BTreeSet::new(),
             keys_before_full: 0,
-            workspace: Workspace::for_group(&participant.replica, id.executor),
+            workspace: Workspace::for_group(&participant.replica, id.executor, is_within_region),
             hosts: BTreeMap::new(),
             hosted_bytes: 0,
             slow_lenders: BTreeMap::new(),
@@ -170,8 +176,7 @@ impl RunningGroup {
             census: None,
             has_written: false,
             w: 0,
-            outcome: None,
-            holds_locks: false,
+            is_recovered: false,
             may_write: false,
             has_unsynced_witnesses: false,
         }))

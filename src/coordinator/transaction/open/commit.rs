@@ -2,15 +2,15 @@
 
 use super::{Alone, Commit, Open, State};
 use crate::coordinator::Coordinator;
+use crate::coordinator::barrier::Guard;
 use crate::coordinator::request::op::lone_failure;
 use crate::coordinator::transaction::executor::group::{Replication, RunningGroup};
-use crate::coordinator::transaction::mode::TransactionKind;
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::Record;
 use crate::dynamo::transaction::homes::are_spread;
 use crate::dynamo::transaction::receipt::{Receipt, Written};
 use crate::replica::gc::in_flight::EpochGuard;
-use crate::replica::write::workspace::{Size, Workspace};
+use crate::replica::write::workspace::Workspace;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::store::Committed;
@@ -47,19 +47,14 @@ impl Open {
         }
     }
 
-    /// Makes the transaction fail unless it was isolated: its optimistic keys must be unchanged, and it must have kept
-    /// its locks while it wrote in place. If it writes, none of its undeclared keys may have expired without a lock. Its
+    /// Makes the transaction fail unless it was isolated: its optimistic keys must be unchanged.
+    /// If it writes, none of its undeclared keys may have expired without a lock. Its
     /// time must not have proved wrong, because it may have found live keys expired.
     pub(in crate::coordinator::transaction) async fn validate(&self, state: &mut State) {
         let (State::Member(turn, written), None) = (state, self.failure()) else { return };
         let group = turn.group();
-        let is_valid = match group.has_outcome() {
-            true => Box::pin(group.has_kept_locks()).await,
-            false => {
-                Box::pin(group.validate(self.kind.patience())).await
-                    && !self.uncertain_offset_ms.is_some_and(|offset_ms| group.is_time_corrected_since(offset_ms))
-            }
-        };
+        let is_valid = Box::pin(group.validate(self.kind.patience())).await
+            && !self.uncertain_offset_ms.is_some_and(|offset_ms| group.is_time_corrected_since(offset_ms));
         let deadline_ms = self.undeclared_deadline_ms.load(Relaxed);
         if !is_valid || (deadline_ms < u64::MAX && !written.is_empty() && group.has_passed(deadline_ms)) {
             self.fail(Failure::Aborted);
@@ -74,12 +69,16 @@ impl Open {
         mut records: Vec<Record>,
     ) {
         let (Some(ticket), State::Member(turn, written), None) = (&self.ticket, state, self.failure()) else { return };
-        if written.is_empty() || turn.group().has_outcome() {
+        if written.is_empty() {
             return;
         }
         if !turn.group().can_record(ticket) {
-            // A refusal makes the transaction fail.
-            return drop(Box::pin(self.claim(coordinator)).await);
+            // Without a record, the transaction may write only with its origin's permission.
+            if !Box::pin(ticket.claim(&coordinator.peers)).await {
+                ticket.is_declined.store(true, Relaxed);
+                self.fail(Failure::Aborted);
+            }
+            return;
         }
         if records.is_empty() {
             records.push(Record { id: ticket.id, reply: None });
@@ -87,61 +86,41 @@ impl Open {
         turn.group().records.extend(records);
     }
 
-    /// Gets the permission that a forwarded transaction needs in order to write without a record.
-    async fn claim(&self, coordinator: &Coordinator) -> Result<(), Failure> {
-        let Some(ticket) = &self.ticket else { return Ok(()) };
-        if ticket.claim(&coordinator.peers).await {
-            return Ok(());
+    /// Takes the last steps before a commit: waits for a scan that must not see half of it, and has it fsynced if it
+    /// flushes. The flush itself is always fsynced, and must not survive a power failure alone.
+    pub(in crate::coordinator::transaction) async fn secure(&self, coordinator: &Coordinator, state: &mut State) {
+        if let Some(hold) = self.hold.get()
+            && !Box::pin(hold.is_intact()).await
+        {
+            self.fail(Failure::Aborted);
         }
-        ticket.is_declined.store(true, Relaxed);
-        Err(self.fail_with(Failure::Aborted))
-    }
-
-    /// Commits the writes so far, and keeps the locks. Returns the result of that [`Commit`].
-    pub(in crate::coordinator::transaction) async fn continue_in_place(
-        &self,
-        coordinator: &Arc<Coordinator>,
-        state: &mut State,
-    ) -> Result<Option<usize>, Failure> {
-        self.failure.get().cloned().map_or(Ok(()), Err)?;
-        if self.is_in_place.load(Relaxed) {
-            return Ok(None);
-        }
-        self.claim(coordinator).await?;
-        coordinator.stats.transactions_in_place.fetch_add((self.kind != TransactionKind::PlainWrites).into(), Relaxed);
-        if let State::Alone(alone) = state {
-            alone.commit_guard = Some(coordinator.write_gate.commit().await);
-        }
-        let result = match state {
-            State::Member(turn, written) => {
-                let group = turn.group();
-                let w = prepare_commit(coordinator, group, written);
-                group.end_turn(Some(w));
-                match Box::pin(group.commit()).await {
-                    Ok(_) if !group.holds_locks => Err(Failure::InDoubt),
-                    committed => committed.map(|_| None),
+        match state {
+            State::Alone(alone) => {
+                alone.needs_fsync = self.flushed() != 0;
+                if alone.workspace.as_ref().is_some_and(|(workspace, _)| workspace.keys().nth(1).is_some()) {
+                    alone.barrier_guard = Some(coordinator.participant.barriers.commits.guard().await);
                 }
             }
-            _ => state.commit(coordinator, drop).await,
-        };
-        self.footprint.update(|usage| usage.drafts = Size::default());
-        self.is_in_place.store(!matches!(result, Err(Failure::Aborted | Failure::Storage(_))), Relaxed);
-        result.map_err(|failure| self.fail_with(failure))
+            State::Member(turn, _) if self.flushed() != 0 => turn.group().require_fsync(),
+            _ => {}
+        }
     }
 }
 
 impl State {
-    /// Commits the writes so far. A single node makes them visible before this returns, and keeps its locks.
+    /// Commits the writes. A single node makes them visible before this returns.
     /// A group that is acknowledged before it is applied gives a receipt instead of a number of replicas.
     pub(in crate::coordinator::transaction) fn commit(
         &mut self,
         coordinator: &Arc<Coordinator>,
         note: impl FnOnce(Receipt) + Send + 'static,
     ) -> Commit {
-        if let State::Alone(Alone { workspace, unsynced, .. }) = self {
+        if let State::Alone(Alone { workspace, unsynced, barrier_guard, needs_fsync, .. }) = self {
             let unsynced = std::mem::take(unsynced);
             return match workspace.take().filter(|(workspace, _)| !workspace.is_empty()) {
-                Some((workspace, epoch)) => apply(coordinator, workspace, epoch, unsynced),
+                Some((workspace, epoch)) => {
+                    apply(coordinator, (workspace, *needs_fsync), (epoch, barrier_guard.take()), unsynced)
+                }
                 None => Box::pin(async move { Ok(unsynced.synced().await.map(|()| None)?) }),
             };
         }
@@ -183,8 +162,13 @@ fn prepare_commit(coordinator: &Coordinator, group: &mut RunningGroup, written: 
 }
 
 /// Applies the workspace of a single node in one atomic batch.
-fn apply(coordinator: &Arc<Coordinator>, workspace: Workspace, epoch: EpochGuard, unsynced: UnsyncedReads) -> Commit {
-    let (mut batch, sync) = (Batch::new(), workspace.needs_fsync());
+fn apply(
+    coordinator: &Arc<Coordinator>,
+    (workspace, needs_fsync): (Workspace, bool),
+    guards: (EpochGuard, Option<Guard>),
+    unsynced: UnsyncedReads,
+) -> Commit {
+    let (mut batch, sync) = (Batch::new(), needs_fsync || workspace.needs_fsync());
     let applied = workspace.apply(&coordinator.replica, &mut batch, coordinator.now_ms());
     let (own, (report, stored)) = (coordinator.clone(), oneshot::channel());
     let done = move |result: Result<Committed, StorageError>| {
@@ -192,7 +176,7 @@ fn apply(coordinator: &Arc<Coordinator>, workspace: Workspace, epoch: EpochGuard
             // As for any write: a node that joins now may have copied what this node has just lost.
             own.view().nodes.iter().for_each(|node| own.replica.in_flight.miss(node.tag));
         }
-        drop(epoch);
+        drop(guards);
         // The connection may have closed, but what it wrote remains in effect.
         let _ = report.send(applied.and(result.map(drop).map_err(|error| lone_failure(&error))));
     };

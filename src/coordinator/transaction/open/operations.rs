@@ -5,19 +5,15 @@ use super::{Alone, MANY_KEYS, Open, State, lock_bytes};
 use crate::coordinator::Coordinator;
 use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::request::large_write_limiter::{is_large, written_bytes};
-use crate::coordinator::request::locked::chunked_write::draft_overhead;
 use crate::coordinator::request::placement::{global_policy, homes};
 use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
 use crate::coordinator::transaction::executor::group::RunningGroup;
-use crate::coordinator::transaction::footprint::Usage;
-use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Owner;
-use crate::dynamo::message::operation::{Failure, Operation, Outcome};
+use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::transaction::homes::Nodes;
 use crate::dynamo::transaction::lock_round::{Locking, NotLocked};
 use crate::dynamo::transaction::receipt::Written;
-use crate::replica::write::workspace::Size;
 use crate::runtime::env::poll_once;
 use crate::storage::commit::paged::deltas::IndexState;
 use std::sync::Arc;
@@ -28,26 +24,19 @@ use tokio::time::Instant;
 const OPERATIONS_MAX: usize = 64;
 
 impl Open {
-    /// Locks the keys of some operations, and leaves the workspace unless they fit into it. In that case it commits
-    /// early, and returns the result of that [`Commit`].
+    /// Locks the keys of some operations, and checks that they may run.
     pub(in crate::coordinator) async fn prepare(
         &self,
         coordinator: &Arc<Coordinator>,
         operations: &[Operation],
-    ) -> Result<Option<usize>, Failure> {
+    ) -> Result<(), Failure> {
         let state = &mut *self.state.lock().await;
         self.failure.get().cloned().map_or(Ok(()), Err)?;
         if self.must_stop() {
             return Err(Failure::Aborted);
         }
         self.lock_undeclared(coordinator, state, operations).await.map_err(|failure| self.fail_with(failure))?;
-        match self.check_room(coordinator, state, operations) {
-            Ok(()) => Ok(None),
-            Err(failure) if self.kind.continues_in_place(&failure, matches!(state, State::Alone(_))) => {
-                self.continue_in_place(coordinator, state).await
-            }
-            Err(failure) => Err(self.fail_with(failure)),
-        }
+        self.check_room(coordinator, state, operations).map_err(|failure| self.fail_with(failure))
     }
 
     async fn lock_undeclared(
@@ -67,7 +56,7 @@ impl Open {
             return Ok(());
         }
         self.footprint.update(|usage| usage.bookkeeping += lock_bytes(&missing));
-        if self.kind.needs_workspace() {
+        if self.kind.has_script() {
             self.discovered.lock().extend_from_slice(&missing);
         }
         match state {
@@ -111,7 +100,7 @@ impl Open {
         }
     }
 
-    /// Checks that the workspace can take some operations, if there still is one.
+    /// Checks that the home nodes can take some operations.
     fn check_room(
         &self,
         coordinator: &Coordinator,
@@ -125,17 +114,13 @@ impl Open {
                     if replica.is_incomplete(key) {
                         return Err(Failure::Damaged);
                     }
-                    // A transaction that began with room may have published messages, so it finishes from the reserve.
-                    if self.may_abort && !replica.takes(kind) {
+                    if !replica.takes(kind) {
                         return Err(Failure::Storage("its disk is full or has failed".to_owned()));
                     }
                 }
             }
             State::Member(turn, _) => {
                 let group = turn.group();
-                if group.has_outcome() {
-                    return Ok(());
-                }
                 if !operations.iter().all(|operation| group.orders(operation)) {
                     self.has_found_stream.store(true, Relaxed);
                     return Err(Failure::Aborted);
@@ -147,29 +132,42 @@ impl Open {
             }
             _ => return Ok(()),
         }
-        if let Some(slots) = operations.iter().find_map(|operation| replica.lost_slots(&operation.key)) {
-            return Err(Failure::DataLost { slots });
-        }
-        // A transaction that cannot continue in place is measured after its operations, which may only replace drafts.
-        let fits = self.kind.needs_workspace() || {
-            let usage = self.footprint.update(|_| {});
-            let drafts = usage.drafts.plus(Size::flat(written_bytes(operations)));
-            let drafts = operations.iter().map(draft_overhead).fold(drafts, Size::plus);
-            Usage { drafts, ..usage }.fits(self.footprint.limit())
-        };
-        if fits { Ok(()) } else { Err(Failure::TransactionTooLarge) }
+        let lost = operations.iter().find_map(|operation| replica.lost_slots(&operation.key));
+        lost.map_or(Ok(()), |slots| Err(Failure::DataLost { slots }))
     }
 
-    /// Runs operations that have been [prepared](Open::prepare). Returns `None` if they have to run in place.
+    /// Runs operations that have been [prepared](Open::prepare).
     pub(in crate::coordinator) async fn run(
         &self,
         coordinator: &Arc<Coordinator>,
         operations: &[Operation],
         read_budget: Option<&Arc<ReadBudget>>,
-    ) -> Option<Vec<Outcome>> {
+    ) -> Vec<Outcome> {
+        if self.flushed() != 0 {
+            let is_old = |key: &&StorageKey| {
+                self.flushed() >> key.database() & 1 == 1 && self.emptied.lock().insert((*key).clone())
+            };
+            let old = operations.iter().map(|operation| &operation.key).filter(is_old);
+            let deletions = Vec::from_iter(old.map(|key| Operation::new(key.clone(), Edit::kind(Work::deletion()))));
+            for outcome in self.run_on_workspace(coordinator, &deletions, None).await {
+                if let Outcome::Failed(failure) = outcome {
+                    self.fail(failure);
+                }
+            }
+        }
+        self.run_on_workspace(coordinator, operations, read_budget).await
+    }
+
+    async fn run_on_workspace(
+        &self,
+        coordinator: &Arc<Coordinator>,
+        operations: &[Operation],
+        read_budget: Option<&Arc<ReadBudget>>,
+    ) -> Vec<Outcome> {
+        let aborted = || vec![Outcome::Failed(Failure::Aborted); operations.len()];
         let (outcomes, drafts) = match &mut *self.state.lock().await {
             State::Alone(alone) => {
-                let (workspace, _) = alone.workspace.as_mut()?;
+                let Some((workspace, _)) = alone.workspace.as_mut() else { return aborted() };
                 let ran = (
                     coordinator.run_on_drafts(workspace, operations, read_budget, self.now_ms).await,
                     workspace.size(),
@@ -178,16 +176,9 @@ impl Open {
                 ran
             }
             // The validation of optimistic keys may have failed since the operations were prepared.
-            State::Member(..) if self.must_stop() => {
-                return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]);
-            }
+            State::Member(..) if self.must_stop() => return aborted(),
             State::Member(turn, written) => {
                 let group = turn.group();
-                if group.has_outcome() {
-                    let may_run = Box::pin(may_run_in_place(group, operations)).await;
-                    return (!may_run)
-                        .then(|| vec![Outcome::Failed(self.fail_with(Failure::Aborted)); operations.len()]);
-                }
                 note_writes(group, operations, written);
                 let outcomes = group.run(coordinator, operations, read_budget, self.now_ms).await;
                 // Unlike a type error, these failures must prevent the rest of the transaction from committing.
@@ -200,30 +191,17 @@ impl Open {
                 failure.into_iter().for_each(|failure| self.fail(failure.clone()));
                 (outcomes, group.size())
             }
-            State::Unlocked(_) | State::Ended => {
-                return Some(vec![Outcome::Failed(Failure::Aborted); operations.len()]);
-            }
+            State::Unlocked(_) | State::Ended => return aborted(),
         };
         let fits = self.footprint.update(|usage| usage.drafts = drafts).fits(self.footprint.limit());
         let was_refused =
             outcomes.iter().any(|outcome| matches!(outcome, Outcome::Failed(Failure::TransactionTooLarge)));
-        if was_refused || (!fits && self.kind.needs_workspace()) {
+        if was_refused || (!fits && self.kind.has_memory_limit()) {
             self.fail(Failure::TransactionTooLarge);
         }
         self.charge_memory().await;
-        Some(outcomes)
+        outcomes
     }
-}
-
-/// Whether a group may send operations directly to the replicas. The replicas cannot decide that, because a write is
-/// stored at its coordinator first, and repair would spread it from there.
-async fn may_run_in_place(group: &mut RunningGroup, operations: &[Operation]) -> bool {
-    if operations.iter().all(|operation| operation.kind.is_read()) || is_broken(Mutation::WritesWithoutLocks) {
-        return true;
-    }
-    // The deletion that ends a `RENAME` must not reach a disk before the new key does.
-    let deletes = operations.iter().any(|operation| operation.kind.frees_space());
-    (!deletes || group.fsync_homes().await) && group.has_kept_locks().await
 }
 
 /// Adds the home nodes and the W of each write to `written`.
@@ -256,6 +234,7 @@ impl Open {
     ) -> Option<Vec<Outcome>> {
         let state = &mut *self.state.try_lock().ok()?;
         if self.must_stop()
+            || self.flushed() != 0
             || (operations.len() > OPERATIONS_MAX && !matches!(state, State::Unlocked(_)))
             || is_large(written_bytes(operations))
         {

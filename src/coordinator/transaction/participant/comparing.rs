@@ -9,7 +9,7 @@
 
 use super::Participant;
 use crate::coordinator::peers::RETRY_PAUSE;
-use crate::coordinator::request::placement::{among_voters, has_lost_majority, homes, is_local};
+use crate::coordinator::request::placement::{among_voters, homes, is_local};
 use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::scope::Scope;
 use crate::domain::causality::NodeTag;
@@ -70,7 +70,9 @@ impl Participant {
             || self.locks.drafts.lost_votes_on(key).iter().any(|vote| writes || vote.holds_reads);
         is_doubtful && !self.replica.is_incomplete(key) && {
             let voters = voters(view, key);
-            voters.contains(&(view.me as u16)) && !has_lost_majority(view, key, voters.len() as u8)
+            // Without a majority, no comparison could succeed, and only `DYN.*` commands run.
+            let present = voters.iter().filter(|node| !view.node(**node).standing().is_lost()).count();
+            voters.contains(&(view.me as u16)) && 2 * present > voters.len()
         }
     }
 
@@ -145,7 +147,7 @@ impl Participant {
         if self.unsure_waits.fetch_add(1, Relaxed).is_multiple_of(10_000) {
             tracing::warn!(
                 "this node may have lost a key's latest write in a crash or network fault, and the node that may have it \
-                 does not respond; requests for such keys get NOREPLICAS; start the missing node (DYN.MEMBERS shows it), \
+                 does not respond; requests for such keys are refused; start the missing node (DYN.MEMBERS shows it), \
                  or run CLUSTER FORGET if it is gone for good"
             );
         }

@@ -13,6 +13,7 @@ use crate::domain::causality::{Dot, Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
+use crate::domain::object::flush::FlushVector;
 use crate::domain::object::gc::GcBounds;
 use crate::domain::object::record::inline_collection_bytes_max;
 use crate::domain::object::request::{TRANSACTIONS, replacing_epoch, transaction_epoch};
@@ -151,7 +152,12 @@ impl Participant {
             Verdict::Accept => {}
         }
         let oldest = offers.iter().filter_map(|offer| offer.mark).map(|mark| mark.hlc).min();
-        if oldest.is_some_and(|oldest| oldest <= self.replica.gc_watermark()) || !self.replica.is_writable() {
+        // A draft from before a flush may have been computed from a value that is gone, and would bring it back.
+        let flushes = self.replica.flush_vectors();
+        let flushed = keys.iter().filter_map(|key| flushes.get(&key.database())).map(FlushVector::highest);
+        if oldest.is_some_and(|oldest| oldest <= flushed.fold(self.replica.gc_watermark(), Hlc::max))
+            || !self.replica.is_writable()
+        {
             return Response::Voted(Vote::Refused);
         }
         // Changes need their base. A key that was only read needs it too, or a later read could miss what the draft saw.
@@ -261,8 +267,8 @@ fn ordered_parts(view: &View, (key, from): (&StorageKey, NodeTag), copy: &Summar
         return (copy.clone(), copy.clone());
     }
     let region = |node: NodeTag| view.node_of_tag(node).map(|node| &node.region);
-    let [global, own] =
-        [None, Scope::at(from).writing_region(view, key)].map(|region| replacing_epoch(transaction_epoch(key, region)));
+    let [global, own] = [None, Scope::of_node(from, true).writing_region(view, key)]
+        .map(|region| replacing_epoch(transaction_epoch(key, region)));
     let (mut ordered, mut deciding) = (Summary { digest: copy.digest, ..Summary::default() }, Summary::default());
     for &(actor, hlc) in copy.seen.entries() {
         // This maps both actors of the same transactions to one epoch.

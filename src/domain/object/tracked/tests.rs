@@ -61,8 +61,15 @@ impl Region {
     fn edited(&self, mut object: Object<Stored>, write: &Write, expiry: Option<u64>) -> Object<Stored> {
         let Dot { hlc: first, actor } = self.dot();
         let timestamp = &mut |above: Hlc| Some(Hlc(above.0 + 1).max(first));
-        let mut editor =
-            Editor { actor, writer: actor.node, now_ms: self.now_ms, timestamp, doubtful: &|_| false, tracks: true };
+        let mut editor = Editor {
+            actor,
+            writer: actor.node,
+            now_ms: self.now_ms,
+            timestamp,
+            doubtful: &|_| false,
+            tracks: true,
+            revises: false,
+        };
         object.edit(write, expiry, &mut editor).unwrap();
         object
     }

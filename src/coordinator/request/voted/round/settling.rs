@@ -2,7 +2,7 @@
 
 use super::{Round, missing_vote};
 use crate::coordinator::peers::RETRY_PAUSE;
-use crate::coordinator::request::placement::{has_lost_majority, homes, voter_count};
+use crate::coordinator::request::placement::{homes, voter_count};
 use crate::coordinator::request::remote_writes::Evidence;
 use crate::coordinator::request::voted::gate::Records;
 use crate::coordinator::request::voted::proposal::Proposal;
@@ -70,9 +70,8 @@ impl Round {
                     elapsed: self.sent.elapsed(),
                     limits: coordinator.peers.limits(),
                     responds: &|node| responsive.contains(&node),
-                    has_fallback: policy.sloppy && view.nodes.len() > usize::from(policy.n),
-                    is_split: has_lost_majority(view, &key, policy.n)
-                        || coordinator.is_best_effort(key.database(), policy),
+                    may_go_unchecked: coordinator.membership().for_redis(view, key.database(), policy).sloppy
+                        && view.nodes.len() > usize::from(policy.n),
                     cannot_call: coordinator.first_homes.cannot_call(),
                     other_homes: homes(view, &key, policy.n).count() - 1,
                 };

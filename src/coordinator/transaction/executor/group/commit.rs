@@ -6,6 +6,7 @@ use crate::coordinator::read_leases::ReadLeases;
 use crate::coordinator::request::placement::is_local;
 use crate::coordinator::transaction::calls::Calls;
 use crate::coordinator::transaction::distribution::{Distribution, Learners};
+use crate::coordinator::transaction::flush_record;
 use crate::coordinator::transaction::footprint::COMMIT_BYTES_MAX;
 use crate::coordinator::transaction::participant::QUEUE_WAIT;
 use crate::coordinator::transaction::participant::staging::Expansion;
@@ -43,27 +44,17 @@ impl RunningGroup {
         self.participant.send_one_way(&self.view, nodes, &Request::Release(self.header.clone(), ending));
     }
 
-    /// Whether the commit has been attempted. The group then takes no further transactions.
-    pub fn has_outcome(&self) -> bool {
-        self.outcome.is_some()
-    }
-
-    /// Commits the group and keeps its locks, so that its last transaction can continue in place.
-    pub async fn commit(&mut self) -> Committed {
-        self.commit_once(true, &mut |_| {}).await
-    }
-
-    /// Commits the group unless that has been attempted before, and releases it. Calls `report` once, as soon as the
-    /// clients may have their replies and the next group may ask for the locks.
+    /// Commits the group and releases it. Calls `report` once, as soon as the clients may have their replies and the next
+    /// group may ask for the locks. If this is cancelled, only a recovery releases the locks.
     pub async fn finish(&mut self, report: impl FnOnce(Committed) + Send) {
         let mut report = Some(report);
         let mut report_once = |committed: Committed| report.take().map_or((), |report| report(committed));
-        let committed = self.commit_once(false, &mut report_once).await;
+        let committed = self.commit(&mut report_once).await;
         if committed.is_ok() {
             self.publish().await;
         }
-        self.release();
-        report_once(committed);
+        self.release(&committed);
+        report_once(committed.map(|missed| Replication::Applied(missed.into())));
     }
 
     /// Publishes the messages. The group must still hold its locks, and every read must already see its writes.
@@ -74,23 +65,20 @@ impl RunningGroup {
         }
     }
 
-    async fn commit_once(&mut self, keeps_locks: bool, report_early: Report<'_>) -> Committed {
-        if let Some(outcome) = &self.outcome {
-            return outcome.clone();
+    /// Returns the home nodes that have not acknowledged their writes.
+    async fn commit(&mut self, report_early: Report<'_>) -> Result<Vec<NodeTag>, Failure> {
+        if self.keys.len() > 1 && self.size().encoded > 0 {
+            self.barrier_guard = Some(self.participant.barriers.commits.guard().await);
         }
         self.commit_guard = Some(self.participant.write_gate.commit().await);
-        // If this is cancelled, only a recovery may release the locks.
-        self.outcome = Some(Err(Failure::InDoubt));
-        let outcome = match (self.is_draft(), keeps_locks) {
-            (true, true) => Err(Failure::Aborted),
-            (true, false) if self.is_proven_by_leases() => Ok(Vec::new()),
-            (true, false) => {
-                self.revoke_leaves().await;
-                self.commit_draft(report_early).await
-            }
-            (false, _) => Box::pin(self.decide_and_apply(keeps_locks, report_early)).await,
-        };
-        self.outcome.insert(outcome.map(|missed| Replication::Applied(missed.into()))).clone()
+        if !self.is_draft() {
+            return Box::pin(self.decide_and_apply(report_early)).await;
+        }
+        if self.is_proven_by_leases() {
+            return Ok(Vec::new());
+        }
+        self.revoke_leaves().await;
+        self.commit_draft(report_early).await
     }
 
     /// Whether a draft has written nothing, and this node's read leases prove that it has read the current state.
@@ -113,27 +101,21 @@ impl RunningGroup {
         }
     }
 
-    /// Whether the group has kept its locks since the commit.
-    pub async fn has_kept_locks(&self) -> bool {
-        self.holds_locks && (self.keys.is_empty() || self.participant.is_unchallenged(&self.view, &self.header).await)
-    }
-
     /// Releases the locks after a commit, or leaves a group that is in doubt to a recovery.
-    fn release(&mut self) {
-        match &self.outcome {
+    fn release(&mut self, committed: &Result<Vec<NodeTag>, Failure>) {
+        match committed {
             _ if self.is_draft() => self.unlock_draft(),
-            Some(Ok(Replication::Applied(missed))) if self.holds_locks => {
+            Ok(missed) if !self.is_recovered => {
                 self.participant.ledger.lock().end_group(self.header.id, true);
                 self.release_at(self.asked.iter().copied(), missed)
             }
             // This node's watermark must not pass the group before a recovery has ended it.
-            Some(Err(Failure::InDoubt)) => self.participant.adopt(&self.header),
+            Err(Failure::InDoubt) => self.participant.adopt(&self.header),
             _ => {}
         }
     }
 
-    /// Returns the home nodes that have not acknowledged their writes.
-    async fn decide_and_apply(&mut self, keeps_locks: bool, report_early: Report<'_>) -> Result<Vec<NodeTag>, Failure> {
+    async fn decide_and_apply(&mut self, report_early: Report<'_>) -> Result<Vec<NodeTag>, Failure> {
         let mut writes: Arc<[Write]> =
             self.collect_writes().await.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?.into();
         if size_of_writes(&writes) > COMMIT_BYTES_MAX {
@@ -141,7 +123,6 @@ impl RunningGroup {
             return Err(Failure::TransactionTooLarge);
         }
         if self.keys.is_empty() || (writes.is_empty() && is_broken(Mutation::ReadsWithoutCommit)) {
-            self.holds_locks = true;
             return Ok(Vec::new());
         }
         if self.spread_bases(&writes).await.is_none() || !self.secure_locks(&writes).await {
@@ -153,12 +134,12 @@ impl RunningGroup {
             let staged = Box::pin(self.stage_patches(writes)).await;
             writes = staged.ok_or(Failure::Aborted).inspect_err(|_| self.abort())?;
         }
-        let (view, header) = (self.view.clone(), self.header.clone());
+        let (view, header, flushes) = (self.view.clone(), self.header.clone(), flush_record::in_writes(&writes));
         if is_broken(Mutation::AppliesBeforeCommit) {
             let own = writes.iter().filter(|write| self.keys[&write.key].host == view.me as u16);
             self.participant.merge_writes(self.scope, own.cloned().collect(), false).await;
         }
-        let proposal = self.proposal(writes, keeps_locks);
+        let proposal = self.proposal(writes);
         if self.participant.ledger.admit(&proposal.records, Some(header.id)).is_err() {
             self.abort();
             return Err(Failure::Aborted);
@@ -171,6 +152,7 @@ impl RunningGroup {
         let (Tally::Agreed(_), is_fenced) =
             self.participant.propose(&view, &header, Ballot::default(), &proposal).await
         else {
+            self.is_recovered = true;
             return self.recover_own().await;
         };
         if is_broken(Mutation::UnlocksBeforeApply) {
@@ -215,12 +197,16 @@ impl RunningGroup {
         if is_early {
             self.participant.own_groups.note_applied(header.id, &missed);
         }
-        self.holds_locks = is_on_majority;
-        if is_on_majority { Ok(missed) } else { Err(Failure::InDoubt) }
+        // The locks keep the commit's record alive, from which a recovery would publish the flushes.
+        if is_on_majority && self.participant.publish_flushes(flushes).await {
+            Ok(missed)
+        } else {
+            Err(Failure::InDoubt)
+        }
     }
 
-    fn proposal(&mut self, writes: Arc<[Write]>, keeps_locks: bool) -> Proposal {
-        let reply = if !keeps_locks && self.may_reply_early(&writes) { Reply::WhenDecided } else { Reply::WhenApplied };
+    fn proposal(&mut self, writes: Arc<[Write]>) -> Proposal {
+        let reply = if self.may_reply_early(&writes) { Reply::WhenDecided } else { Reply::WhenApplied };
         self.has_written = !writes.is_empty();
         let mut proposal = Proposal::new(&self.view, self.scope, writes, reply);
         if self.keys.values().any(|locked| locked.homes.has_spare()) {
@@ -231,16 +217,6 @@ impl RunningGroup {
         }
         if !self.records.is_empty() && !proposal.writes.is_empty() {
             proposal.records = std::mem::take(&mut self.records).into();
-        }
-        if keeps_locks {
-            // The transaction may go on to write any key, so every node has to fence its locks.
-            for node in 0..self.view.nodes.len() as u16 {
-                proposal.placement.shares.entry(node).or_default();
-                self.asked.insert(node);
-            }
-            for locked in self.keys.values() {
-                proposal.placement.require(Homes::clone(&locked.homes));
-            }
         }
         proposal
     }
@@ -260,6 +236,7 @@ impl RunningGroup {
             && !offload::is_large(0, size_of_writes(writes))
             && writes.iter().all(is_majority_enough)
             && self.has_room_in_backlog()
+            && flush_record::in_writes(writes).is_empty()
     }
 
     pub(super) fn has_room_in_backlog(&self) -> bool {

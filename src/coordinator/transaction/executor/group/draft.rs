@@ -285,8 +285,7 @@ impl RunningGroup {
                         elapsed: sent.elapsed(),
                         limits: peers.limits(),
                         responds: &|node| self.contact(node) != Contact::Skipped,
-                        has_fallback: false,
-                        is_split: false,
+                        may_go_unchecked: false,
                         cannot_call: first_homes.cannot_call(),
                         other_homes: 2,
                     }))

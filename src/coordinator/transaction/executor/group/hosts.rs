@@ -129,7 +129,11 @@ impl RunningGroup {
         let mut calls = Calls::new(&coordinator.participant, &view, time).extended(PROGRESS_MAX);
         let own = shares.remove(&me);
         for (host, (_, share)) in &shares {
-            self.hosts.entry(*host).or_default().1 |= share.iter().any(|operation| !operation.kind.is_read());
+            // A host deletes an expired key even if the operation only reads it.
+            let has_expired =
+                |key| self.next_deadline(std::slice::from_ref(key), 0).is_some_and(|at_ms| at_ms <= now_ms);
+            let writes = share.iter().any(|operation| !operation.kind.is_read() || has_expired(&operation.key));
+            self.hosts.entry(*host).or_default().1 |= writes;
             let body = Bytes::from(forward::request_body(share.iter())).slice(2..);
             calls.send(*host, self.step(*host, Some(body), now_ms));
         }
@@ -162,9 +166,9 @@ impl RunningGroup {
         outcomes
     }
 
-    /// This node's workspace, until the commit has been attempted.
-    pub fn workspace(&mut self) -> Option<&mut Workspace> {
-        self.outcome.is_none().then_some(&mut self.workspace)
+    /// This node's workspace.
+    pub fn workspace(&mut self) -> &mut Workspace {
+        &mut self.workspace
     }
 
     /// Whether this node holds the draft of a key that the group covers.

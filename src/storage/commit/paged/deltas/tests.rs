@@ -47,6 +47,7 @@ fn edit(object: &mut Object<Held>, write: &Write) {
         timestamp: &mut timestamp,
         doubtful: &|_| false,
         tracks: false,
+        revises: false,
     };
     object.edit(write, None, &mut editor).unwrap();
 }
