@@ -36,6 +36,7 @@ mod cluster {
     mod contexts;
     mod copied_disks;
     mod counters;
+    mod defaults;
     mod detection;
     mod exchange;
     mod expiry;

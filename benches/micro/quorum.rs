@@ -17,6 +17,7 @@ fn puts(c: &mut Criterion) {
         other: None,
         sync: false,
         sloppy: true,
+        fallbacks_max: u8::MAX,
         has_dead_home: false,
     };
     for (name, down) in [("all up", None), ("one home down", Some(2))] {

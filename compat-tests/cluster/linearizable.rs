@@ -14,7 +14,7 @@
 //!   an earlier read did.
 //! - A pipeline is ordered per key.
 //! - After `WATCH`, `EXEC` may abort without a reason, but must not commit if the key has changed.
-//! - A command that gets `NOREPLICAS`, `BUSY`, `LOADING` or `MISCONF` has no effect. After `NOQUORUM` or a closed
+//! - A command that gets `UNAVAILABLE`, `NOREPLICAS`, `BUSY`, `LOADING` or `MISCONF` has no effect. After `NOQUORUM` or a closed
 //!   connection, it may take effect at any later time, or never. At most 2% of the operations may end in these ways,
 //!   and in [`swarm`] only those that have an [excuse](history::Excuse).
 //! - A key or field expires at one moment, which is its deadline.

@@ -195,22 +195,24 @@ fn very_large_collections_are_renamed_copied_and_stored() {
     };
     assert!(writes_of("SUNIONSTORE z s") > 1, "in chunks");
     assert_eq!(writes_of("SUNIONSTORE z z s"), 1, "a partial write would destroy its own source");
-    assert_eq!(info::total(&cluster, "transactions_in_place"), 0, "every result is committed atomically");
     let moved = connection.done("LRANGE moved 0 -1");
     assert!(moved.items().iter().map(Value::text).eq((0..MANY).map(|number| number.to_string())));
 }
 
 #[test]
-fn a_rename_that_lacks_the_memory_for_one_commit_writes_in_place() {
+fn a_rename_that_lacks_the_memory_for_one_commit_is_refused() {
     let cluster = Cluster::single(&[("maxmemory", "256mb"), ("request-timeout-ms", "15000")]);
     let mut connection = cluster.connect(0);
     for start in (0..MANY).step_by(1000) {
         let numbers: Vec<String> = (start..start + 1000).map(|number| format!("{number:0150}")).collect();
         connection.done(&format!("RPUSH old {}", numbers.join(" ")));
     }
-    connection.done("RENAME old new");
-    assert_eq!(["LLEN old", "LLEN new"].map(|line| connection.done(line).integer()), [0, MANY as i64]);
-    assert_eq!(info::total(&cluster, "transactions_in_place"), 1);
+    let refusal = connection.run("RENAME old new");
+    assert!(
+        refusal.error().contains("request_bytes_max") && refusal.error().contains("nothing was changed"),
+        "{refusal}"
+    );
+    assert_eq!(["LLEN old", "LLEN new"].map(|line| connection.done(line).integer()), [MANY as i64, 0]);
 }
 
 #[test]

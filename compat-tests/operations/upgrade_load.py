@@ -114,7 +114,7 @@ TRANSACTIONAL = {
 }
 SEQUENCES = PLAIN | TRANSACTIONAL
 # A transaction may get these errors while the ring changes, or while a node of a cluster with regions restarts.
-TEMPORARY = ("NOQUORUM", "NOREPLICAS", "BUSY")
+TEMPORARY = ("NOQUORUM", "UNAVAILABLE", "NOREPLICAS", "BUSY")
 
 
 class Abandoned(Exception):

@@ -42,7 +42,6 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::CountsUnderOldName, a_node_loses_an_increment_and_takes_another),
     (Mutation::HealingIgnoresLostWrites, self_healing_misses_the_only_copy),
     (Mutation::RecoversForgottenWrites, a_vote_outlives_the_transaction_that_it_builds_on),
-    (Mutation::WritesWithoutLocks, the_executor_pauses_while_it_writes_in_place),
 ];
 
 fn node(run: &Run, node: usize) -> Arc<Coordinator> {
@@ -363,7 +362,7 @@ fn a_stale_node_boots_beside_one_that_has_lost_power() -> Result<(), String> {
             let awaited = run.send_all(at, commands(&[command]));
             let reply = run.reply(&awaited)?;
             ensure(
-                reply.is_error() && reply.error().starts_with("NOREPLICAS"),
+                reply.is_error() && reply.error().starts_with("UNAVAILABLE"),
                 &format!("{command} at {at}: {reply:?}"),
             )?;
         }
@@ -390,7 +389,7 @@ fn a_node_that_has_lost_writes_boots_with_the_default() -> Result<(), String> {
         run.pass(pause_ms)?;
         let awaited = run.send(stale, &["APPEND", "k", "+"]);
         let reply = run.reply(&awaited)?;
-        ensure(reply.is_error() && reply.error().starts_with("NOREPLICAS"), &format!("APPEND returned {reply:?}"))?;
+        ensure(reply.is_error() && reply.error().starts_with("UNAVAILABLE"), &format!("APPEND returned {reply:?}"))?;
     }
     settle(&mut run, &["k"])?;
     ensure(run.ask(stale, &["APPEND", "k", "+"])? == Value::Integer(5), "the write is lost")
@@ -504,23 +503,6 @@ fn a_vote_outlives_the_transaction_that_it_builds_on() -> Result<(), String> {
     ensure(run.ask(0, &["EXISTS", "{pair}a", "{pair}b"])?.integer() != 1, "half of the MSET is left")
 }
 
-fn the_executor_pauses_while_it_writes_in_place() -> Result<(), String> {
-    let mut run = with_defaults(3)?;
-    run.ask(0, &["CONFIG", "SET", "request-timeout-ms", "10000"])?;
-    node(&run, 0).routing.set_enabled(false);
-    let renames = "RENAME a b, RENAME b a, ".repeat(10);
-    let awaited = run.send_all(0, multi(&format!("SET a v, DBSIZE, {renames}DBSIZE, SET last v")));
-    let has_begun = |run: &Run| node(run, 1).local(&StorageKey::any(0, b"b")).is_ok_and(|copy| !copy.is_empty());
-    ensure(run.wait(5_000, has_begun)?, "setup failed: nothing was renamed")?;
-    let holds = [Fault::Hold(0, 1), Fault::Hold(0, 2)];
-    holds.iter().for_each(|hold| run.begin(hold));
-    ensure(run.wait(10_000, |run| node(run, 1).participant.open_groups() == 0)?, "the locks were not released")?;
-    holds.iter().for_each(|hold| run.end(hold));
-    ensure(run.reply(&awaited)?.is_error(), "the transaction did not notice that it had lost its locks")?;
-    settle(&mut run, &["last"])?;
-    ensure(run.ask(1, &["GET", "last"])? == Value::Nil, "the transaction went on writing without its locks")
-}
-
 /// Runs a history with several seeds, which it reads from [`TIMING`].
 fn with_seeds(count: u64, history: History) {
     let from = variable("SIMULATION_FROM").unwrap_or(0);
@@ -536,7 +518,6 @@ async fn transfer(node: usize, accounts: Vec<String>, seed: u64, is_over: Rc<Cel
     while !is_over.get() {
         let [from, to] = [(); 2].map(|()| &accounts[random.random_range(0..accounts.len())]);
         let amount = random.random_range(1..1_000_000);
-        // The read keeps the transaction from running unisolated.
         let lines = multi(&format!("GET {from}, DECRBY {from} {amount}, INCRBY {to} {amount}"));
         if connection.ask_all(&lines).await.is_err() {
             break;

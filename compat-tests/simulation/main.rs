@@ -25,6 +25,7 @@ mod connection;
 mod copied_disks;
 mod counter_load;
 mod counting;
+mod default_histories;
 mod disk;
 mod draft_histories;
 mod environment;
@@ -247,6 +248,7 @@ fn scripted_histories() -> impl Iterator<Item = &'static (Mutation, histories::H
     histories::HISTORIES
         .iter()
         .chain(copied_disks::HISTORIES)
+        .chain(default_histories::HISTORIES)
         .chain(latency_histories::HISTORIES)
         .chain(pop_histories::HISTORIES)
         .chain(routing_histories::HISTORIES)

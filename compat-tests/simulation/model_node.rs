@@ -39,7 +39,13 @@ fn tag(node: usize) -> NodeTag {
 /// The only group of an executor.
 pub fn group(executor: usize, acceptors: [usize; 3]) -> GroupHeader {
     let id = GroupId { timestamp: Hlc(1), executor: tag(executor) };
-    GroupHeader { id, acceptors: acceptors.map(tag).into(), needs_fsync: false, includes_first_region: false }
+    GroupHeader {
+        id,
+        acceptors: acceptors.map(tag).into(),
+        needs_fsync: false,
+        includes_first_region: false,
+        is_within_region: false,
+    }
 }
 
 /// The summary of a copy. Bit 2 is written under the actor of transactions.

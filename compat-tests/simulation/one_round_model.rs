@@ -320,8 +320,7 @@ impl OneRound {
                     elapsed: Duration::ZERO,
                     limits: Limits { round: later, lock_wait: later, partition_wait: later },
                     responds: &|_| true,
-                    has_fallback: false,
-                    is_split: false,
+                    may_go_unchecked: false,
                     cannot_call: false,
                     other_homes: 2,
                 };

@@ -41,7 +41,7 @@ const FIXED_SEEDS: Range<u64> = 2..36;
 /// Seeds with rare events.
 const RARE_SEEDS: [u64; 15] = [
     905_835_824, // The voter of a lost draft returns after a power cut.
-    905_911_557, // A paged hash is read while a transaction writes it in place.
+    905_911_557, // A paged hash is read while a transaction writes it.
     905_987_400, // A full disk gets room between two forwarded writes of one key.
     906_998_986, // A script meets a full disk between two undeclared keys.
     907_370_919, // A joining node receives a transaction's result before its changes.
@@ -59,7 +59,7 @@ const RARE_SEEDS: [u64; 15] = [
 
 /// The mutations that only the swarm detects, each with a seed that does and the timing to try first. If no timing works
 /// any more, run `fresh_seeds` with `DYNAMIS_MUTATION` to find another.
-pub const MUTATIONS: [(Mutation, u64, u64); 1] = [(Mutation::UnsureRegionSkipsLocks, 909_426_539, 11)];
+pub const MUTATIONS: [(Mutation, u64, u64); 1] = [(Mutation::RunsWithoutMajority, 4, 0)];
 
 /// The variable that tells a process of `fresh_seeds` to run one minute, and where to write its totals.
 const TOTALS_FILE: &str = "SWARM_TOTALS_FILE";
@@ -175,7 +175,6 @@ fn fixed_seeds() {
     assert_most_are_checked(totals["unchecked pairs"], totals["pairs"]);
     assert!(totals["leased reads"] > 0, "no node read alone");
     assert!(totals["suspensions"] > 0, "no machine was suspended");
-    assert!(totals["transactions in place"] > 0, "no transaction wrote in place");
     assert!(totals["collections with a node down"] > 0, "overlapping restarts stopped garbage collection");
 }
 

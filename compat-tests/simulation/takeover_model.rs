@@ -350,8 +350,7 @@ impl Takeover {
                     elapsed: NOW,
                     limits,
                     responds: &|_| true,
-                    has_fallback: false,
-                    is_split: false,
+                    may_go_unchecked: false,
                     cannot_call: false,
                     other_homes: 2,
                 };

@@ -84,7 +84,7 @@ fn watched_transfers(cluster: &Cluster) {
         transfers
     });
     assert!(transfers.iter().sum::<usize>() > 30);
-    assert_eq!(["transactions_in_place", "transactions_unisolated"].map(|name| info::total(cluster, name)), [0, 0]);
+    assert_eq!(info::total(cluster, "transactions_unisolated"), 0);
 }
 
 #[test]
@@ -242,8 +242,8 @@ fn one_client_wins_each_conditional_write_in_a_pipeline() {
 }
 
 #[test]
-fn with_strict_quorums_a_command_changes_no_key_if_one_of_them_lacks_a_majority() {
-    let mut cluster = Cluster::start(5, &[("sloppy", "no")]);
+fn a_command_changes_no_key_if_one_of_them_lacks_a_majority() {
+    let mut cluster = Cluster::start(5, &[]);
     let lost = cluster.key_where("lost", |homes| homes.contains(&3) && homes.contains(&4));
     let kept = cluster.key_where("kept", |homes| !homes.contains(&3) || !homes.contains(&4));
     let mut connection = cluster.connect(0);
@@ -253,37 +253,33 @@ fn with_strict_quorums_a_command_changes_no_key_if_one_of_them_lacks_a_majority(
     connection.done(&format!("SET {kept} old"));
     for command in [format!("MSET {kept} new {lost} new"), format!("DEL {kept} {lost}")] {
         let reply = connection.run(&command);
-        assert!(reply.error().starts_with("NOREPLICAS "), "{command}: {reply}");
+        assert!(reply.error().starts_with("UNAVAILABLE "), "{command}: {reply}");
         assert_eq!(connection.done(&format!("GET {kept}")).text(), "old", "{command}");
     }
 }
 
 #[test]
-fn without_a_majority_a_transaction_is_refused_unless_its_own_quorums_can_be_met() {
+fn without_a_majority_a_transaction_is_refused_unless_its_database_is_best_effort() {
     let mut cluster = Cluster::start(4, &[]);
-    cluster.set_policy(0, 1, "SLOPPY no");
     cluster.set_policy(0, 2, "BEST-EFFORT yes");
     let homes = cluster.homes(0, 0, "key");
     let up = [homes[0], (0..4).find(|node| !homes.contains(node)).unwrap()];
     homes[1..].iter().for_each(|home| cluster.nodes[*home].kill9());
     cluster.wait_until_reachable(up[0], &[up[0].min(up[1]), up[0].max(up[1])]);
     let mut connection = cluster.connect(up[0]);
+    connection.done("SELECT 2");
     assert_eq!(exec(&mut connection, &["SET key 1"]).to_string(), "[+OK]");
     assert_eq!(info::number(&cluster, up[0], "transactions_unisolated"), 1);
-    assert!(connection.ask(&["EVAL", "return 1", "1", "key"]).error().starts_with("NOREPLICAS "));
+    assert!(connection.ask(&["EVAL", "return 1", "1", "key"]).error().starts_with("UNAVAILABLE "));
     connection.done("MSET {key}a 1 {key}b 2");
     assert_eq!(connection.done("DEL {key}a {key}b").integer(), 2);
-    for computed in ["COPY key {key}a", "BITOP NOT {key}a key", "SUNIONSTORE key {key}a"] {
-        let reply = connection.run(computed);
-        assert!(reply.error().starts_with("NOREPLICAS "), "{computed}: {reply}");
-    }
-    connection.done("SELECT 2");
-    connection.done("SET key 1");
     assert_eq!(connection.done("COPY key {key}a").integer(), 1);
-    connection.done("SELECT 1");
-    for refusal in [exec(&mut connection, &["SET key 1"]), connection.run("SET key 1 NX")] {
+    connection.done("SELECT 0");
+    let single = ["SET key 1 NX", "MSET {key}a 1 {key}b 2", "COPY key {key}a", "SUNIONSTORE key {key}a"]
+        .map(|line| connection.run(line));
+    for refusal in single.into_iter().chain([exec(&mut connection, &["SET key 1"])]) {
         assert!(
-            refusal.error().contains("NOREPLICAS ") && refusal.error().contains("nothing was changed"),
+            refusal.error().contains("UNAVAILABLE ") && refusal.error().contains("nothing was changed"),
             "{refusal}"
         );
     }
@@ -316,19 +312,19 @@ fn a_request_waits_five_seconds_for_a_slow_transaction() {
     let cluster = Cluster::single(&[("enable-debug-command", "yes")]);
     let (mut slow, mut other) = (cluster.connect(0), cluster.connect(0));
     send(&mut slow, &["SET locked 1", "DEBUG SLEEP 8", "SCAN 0 TYPE string"]).unwrap();
-    wait::until("the transaction has started", 10, || other.done("DBSIZE").integer() == 1);
+    wait::until("the transaction has started", 10, || other.done("CLIENT LIST").text().contains("cmd=debug"));
     assert_eq!(other.run("GET free"), Value::Nil);
     let refusal = other.run("SET locked 2");
     assert!(refusal.error().starts_with("BUSY ") && refusal.error().contains("nothing was changed"), "{refusal}");
     assert_eq!(other.done("GET locked").text(), "1");
     let reply = (0..5).map(|_| slow.receive().unwrap()).last().unwrap();
     assert_eq!(reply.to_string(), r#"[+OK, +OK, ["0", ["locked"]]]"#);
-    assert_eq!(["lock_timeouts", "transactions_in_place"].map(|name| info::number(&cluster, 0, name)), [1, 1]);
+    assert_eq!(info::number(&cluster, 0, "lock_timeouts"), 1);
 }
 
 /// With five nodes, the executor has to forward some of the commands.
 #[test]
-fn nothing_expires_while_a_transaction_writes_in_place() {
+fn nothing_expires_while_a_transaction_runs() {
     for nodes in [1, 5] {
         let cluster = Cluster::start(nodes, &[("enable-debug-command", "yes")]);
         let for_all_keys = |lines: &[&str]| {

@@ -47,7 +47,7 @@ fn a_long_pipeline_on_one_key_commits_atomically() {
     assert_eq!(beside_a_writer(&cluster, &mut connection, &["EVAL", rename, "2", "list", "new"]).integer(), 101_000);
     assert_eq!(cluster.connect(2).done("LINDEX new 70000").text(), "70000");
     assert_eq!(connection.done("EXISTS list").integer(), 0);
-    assert_eq!(["transactions_in_place", "transactions_recovered"].map(|name| info::total(&cluster, name)), [0, 0]);
+    assert_eq!(info::total(&cluster, "transactions_recovered"), 0);
 }
 
 #[test]

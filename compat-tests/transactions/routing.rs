@@ -83,11 +83,14 @@ fn wait_and_session_quorums_apply_to_forwarded_transactions() {
     cluster.wait_until_reachable(0, &(0..5).filter(|node| *node != third).collect::<Vec<_>>());
     connection.done(&format!("XADD {tag}s * f v"));
     assert_eq!(connection.done("WAIT 1 10000").integer(), 1);
-    // A majority is left, so a write to several keys must not lose its isolation to reach a higher W.
     connection.done("DYN.QUORUM W 3");
-    assert!(connection.run(&format!("XADD {tag}s * f v")).error().starts_with("NOREPLICAS "));
-    connection.done(&format!("MSET {tag}a 1 {tag}b 1"));
-    assert_eq!(cluster.info(0, "transactions_in_place"), 1);
+    for command in [format!("XADD {tag}s * f v"), format!("MSET {tag}a 1 {tag}b 1")] {
+        let refusal = connection.run(&command);
+        assert!(
+            refusal.error().contains("2 of 3 needed replicas") && refusal.error().contains("nothing was changed"),
+            "{refusal}"
+        );
+    }
     assert_eq!(cluster.info(0, "transactions_unisolated"), 0);
 }
 

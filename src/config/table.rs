@@ -601,8 +601,8 @@ settings! {
              whose appendfsync is not always. With 0, appendfsync decides.";
         sloppy("sloppy"): bool = "yes", "", Range::YesNo, by_database,
             "Whether to use sloppy quorums. yes: while home nodes are down, fallback nodes take their place and hand \
-             the writes back later, so SET and additions to collections continue. no: only home nodes count, so fewer \
-             reads are stale, but requests fail when too many home nodes are down.";
+             the writes back later. They count toward the quorums of DYN.GET, DYN.SET and DYN.DEL, and of a best-effort \
+             database. no: there are no fallback nodes, so all requests fail when too many home nodes are down.";
         conflict("conflict"): Conflict = "siblings", "", Range::OneOf(Conflict::WORDS), by_database,
             "How concurrent writes to one key are resolved. siblings: all values are kept until a write that has seen \
              them replaces them (DYN.GET, then DYN.SET with its context). newest: the write with the later timestamp \

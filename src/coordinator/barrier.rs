@@ -205,7 +205,7 @@ impl Closure {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::util::poll_once;
+    use crate::runtime::env::poll_once;
 
     const LIMIT: Option<Duration> = Some(Duration::from_secs(1));
 

@@ -227,6 +227,10 @@ fn is_united(nodes: &[TestNode]) -> bool {
     nodes.iter().all(|node| node.reachable() == nodes.len()) && same_view(nodes)
 }
 
+async fn flush(membership: &Membership, databases: u16) -> Result<(), NotDone> {
+    membership.flush(membership.draw_flush_line(databases).await?).await
+}
+
 #[tokio::test]
 async fn without_seeds_a_node_is_a_cluster_of_one() {
     let node = lone_node(1).await;
@@ -343,7 +347,7 @@ async fn a_flush_covers_every_write_that_a_reachable_node_made_or_received() {
     stop_third(&nodes).await;
     reach(&nodes[0], 50, &[(1, &nodes[2], 7), (2, &nodes[2], 90)]);
     reach(&nodes[1], 40, &[(1, &nodes[2], 9), (1, &nodes[0], 8)]);
-    nodes[0].membership.flush(0b10).await.unwrap();
+    flush(&nodes[0].membership, 0b10).await.unwrap();
     for node in &nodes[..2] {
         let lines = node.disk.lines.lock().clone();
         let line = &lines[&1];
@@ -352,7 +356,7 @@ async fn a_flush_covers_every_write_that_a_reachable_node_made_or_received() {
         assert_eq!(node.saved_state().flushes, lines, "the flush is saved");
     }
     reach(&nodes[0], 51, &[]);
-    nodes[1].membership.flush(u16::MAX).await.unwrap();
+    flush(&nodes[1].membership, u16::MAX).await.unwrap();
     let lines = nodes[0].disk.lines.lock().clone();
     assert_eq!((lines.len(), lines[&1].of(nodes[0].id.tag()), lines[&1].of(nodes[2].id.tag())), (16, Hlc(51), Hlc(9)));
     nodes[2] = nodes[2].restarted().await;
@@ -365,10 +369,10 @@ async fn a_partly_saved_flush_returns_an_error_and_still_spreads() {
     let nodes = three_nodes().await;
     nodes.iter().for_each(|node| reach(node, 5, &[]));
     nodes[0].disk.broken.store(true, Ordering::Relaxed);
-    let here = nodes[0].membership.flush(1).await.unwrap_err();
+    let here = flush(&nodes[0].membership, 1).await.unwrap_err();
     assert!(matches!(&here, NotDone::NothingChanged(why) if why.contains("disk full")), "{here}");
     assert!(nodes.iter().all(|node| node.disk.lines.lock().is_empty()));
-    let there = nodes[1].membership.flush(1).await.unwrap_err();
+    let there = flush(&nodes[1].membership, 1).await.unwrap_err();
     assert!(matches!(&there, NotDone::NotEverywhere(why) if why.contains("disk full")), "{there}");
     assert!(nodes[0].disk.lines.lock().is_empty(), "an unsaved change has no effect");
     assert_eq!(nodes[2].disk.lines.lock()[&0].len(), 3);

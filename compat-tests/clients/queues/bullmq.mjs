@@ -25,7 +25,7 @@ connection.on("close", () => record("broken"));
 function report(error) {
   console.error(new Date(), error.message);
   if (/NOQUORUM/.test(error.message)) record("noquorum");
-  else if (/NOREPLICAS|BUSY|LOADING|READONLY/.test(error.message)) record("refused");
+  else if (/UNAVAILABLE|NOREPLICAS|BUSY|LOADING|READONLY/.test(error.message)) record("refused");
   else record("error");
 }
 

@@ -26,7 +26,7 @@ module RecordFailures
 
     case reply.message
     when /NOQUORUM/ then record('noquorum', @job)
-    when /NOREPLICAS|BUSY|LOADING|READONLY|UNBLOCKED/ then record('refused', @job)
+    when /UNAVAILABLE|NOREPLICAS|BUSY|LOADING|READONLY|UNBLOCKED/ then record('refused', @job)
     else record('error', @job)
     end
     # One failure is enough for a pipeline.

@@ -32,7 +32,6 @@ pub struct Errand {
 struct Blocking {
     connection: Connection,
     start: Instant,
-    is_faulty: bool,
 }
 
 impl Wire for Blocking {
@@ -46,10 +45,6 @@ impl Wire for Blocking {
 
     async fn read(&mut self) -> io::Result<Value> {
         self.connection.receive()
-    }
-
-    fn may_lack_quorum(&self) -> bool {
-        self.is_faulty
     }
 }
 
@@ -72,10 +67,10 @@ impl Client {
             .filter(|node| *node == preferred || allowed.contains(node) && faulty != Some(*node));
         let connect = |node: usize| Some((node, self.take_connection(node, nodes[node])?));
         let (node, connection) = candidates.find_map(connect).expect("some node is up");
-        let mut wire = Blocking { connection, start: self.start, is_faulty: faulty == Some(node) };
+        let mut wire = Blocking { connection, start: self.start };
         let sent = exchange::send(&mut wire, node, number, &sequence, &keys).now_or_never();
         let (operations, failures) = sent.expect("a blocking connection never yields");
-        let excuse = if wire.is_faulty { Some(Excuse::FaultyNode) } else { excuse };
+        let excuse = if faulty == Some(node) { Some(Excuse::FaultyNode) } else { excuse };
         // After a failure, the connection may be broken or may still watch a key.
         if failures.is_empty() {
             self.connections.insert(node, wire.connection);

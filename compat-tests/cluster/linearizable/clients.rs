@@ -397,7 +397,6 @@ impl Team {
         let is_undeclared = |action: &Action| matches!(action.form, Form::Script { declares_keys: false, .. });
         let excuse = excuse
             .or(workload.kind.has_large_reply(&sequence).then_some(Excuse::LargeReply))
-            .or(sequence.actions.iter().any(Action::writes_in_place).then_some(Excuse::InPlace))
             .or((self.has_outage && sequence.actions.iter().any(is_undeclared)).then_some(Excuse::UndeclaredKeys));
         let (keys, nodes, allowed) = (workload.keys.clone(), self.nodes.clone(), allowed.clone());
         Errand { number: *sequences, sequence, keys, nodes, allowed, preferred, faulty: self.faulty, excuse }

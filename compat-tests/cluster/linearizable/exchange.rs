@@ -22,7 +22,7 @@ end
 return replies";
 
 /// The errors which promise that nothing was changed.
-const REFUSALS: [&str; 5] = ["NOREPLICAS ", "BUSY ", "LOADING ", "MISCONF ", STOPPING];
+const REFUSALS: [&str; 6] = ["UNAVAILABLE ", "NOREPLICAS ", "BUSY ", "LOADING ", "MISCONF ", STOPPING];
 
 /// A connection to a node, and the clock of the history.
 pub trait Wire {
@@ -33,9 +33,6 @@ pub trait Wire {
 
     /// Fails with `WouldBlock` if a running node takes longer than any of its waits may.
     async fn read(&mut self) -> io::Result<Value>;
-
-    /// Whether the node may have lacked a quorum, in which case a blocking command times out instead of failing.
-    fn may_lack_quorum(&self) -> bool;
 }
 
 /// What a reply says about the effect of an action.
@@ -80,7 +77,6 @@ pub async fn send(
         for action in batch {
             let outcome = match receive(wire, action).await {
                 Ok(Value::Nil) if action.form == Form::Multi && is_watching => continue,
-                Ok(Value::Nil) if wire.may_lack_quorum() && action.blocks() => continue,
                 Ok(reply) => Outcome::of(reply, action.form),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => Outcome::Unknown(NO_REPLY.to_owned()),
                 Err(error) => Outcome::Unknown(format!("{CLOSED}{error}")),

@@ -53,17 +53,12 @@ impl Action {
         matches!(self.form, Form::Read | Form::Write) && is_blocking(&self.to_string())
     }
 
-    /// Whether this transaction reads the server's state, which makes it continue in place after a write.
-    pub fn writes_in_place(&self) -> bool {
-        self.commands.iter().any(|command| command[0] == b"INFO")
-    }
-
-    /// Whether only the reply reveals what the action has changed. `SPOP` chooses its members, a node undoes a blocking
-    /// pop whose reply it cannot deliver, and a failure can leave part of a transaction that writes in place.
+    /// Whether only the reply reveals what the action has changed. `SPOP` chooses its members, and a node undoes a
+    /// blocking pop whose reply it cannot deliver.
     pub fn needs_reply(&self) -> bool {
         let name = &self.commands[0][0][..];
         let may_be_put_back = self.blocks() && !matches!(name, b"BLMOVE" | b"BRPOPLPUSH" | b"XREAD");
-        name == b"SPOP" || may_be_put_back || self.writes_in_place()
+        name == b"SPOP" || may_be_put_back
     }
 
     pub fn is_read(&self) -> bool {
@@ -91,8 +86,6 @@ pub enum Excuse {
     LargeReply,
     /// The takeover of a script without declared keys needs every other node, and one of them is down.
     UndeclaredKeys,
-    /// A transaction that writes in place stops if a failure takes its locks away.
-    InPlace,
     /// One of several faults is a full disk or a wrong clock.
     #[allow(dead_code, reason = "only the simulation adds these to another fault")]
     DiskOrClock,
@@ -101,9 +94,13 @@ pub enum Excuse {
 impl Excuse {
     pub fn covers(self, error: &str) -> bool {
         let prefixes: &[&str] = match self {
-            Excuse::FaultyNode => &["NOQUORUM ", "NOREPLICAS ", "BUSY ", "LOADING ", "MISCONF ", STOPPING, CLOSED],
-            Excuse::TwoFaults | Excuse::Stall | Excuse::HugeCollection => &["NOQUORUM ", "NOREPLICAS ", "BUSY "],
-            Excuse::LargeReply | Excuse::UndeclaredKeys | Excuse::InPlace => &["NOQUORUM "],
+            Excuse::FaultyNode => {
+                &["NOQUORUM ", "UNAVAILABLE ", "NOREPLICAS ", "BUSY ", "LOADING ", "MISCONF ", STOPPING, CLOSED]
+            }
+            Excuse::TwoFaults | Excuse::Stall | Excuse::HugeCollection => {
+                &["NOQUORUM ", "UNAVAILABLE ", "NOREPLICAS ", "BUSY "]
+            }
+            Excuse::LargeReply | Excuse::UndeclaredKeys => &["NOQUORUM "],
             Excuse::DiskOrClock => &["MISCONF "],
         };
         let cause =
@@ -122,7 +119,10 @@ pub struct Failure {
 impl Failure {
     /// Takes the first of these excuses that covers the error.
     pub fn excused_by(self, excuses: impl IntoIterator<Item = Excuse>) -> Failure {
-        Failure { excuse: excuses.into_iter().find(|excuse| excuse.covers(&self.error)), ..self }
+        // A blocking command that never reaches a majority closes its connection instead of returning the error.
+        let error =
+            if self.operation.action.blocks() && self.error.starts_with(CLOSED) { "UNAVAILABLE " } else { &self.error };
+        Failure { excuse: excuses.into_iter().find(|excuse| excuse.covers(error)), ..self }
     }
 }
 

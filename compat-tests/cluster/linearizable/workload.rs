@@ -32,8 +32,8 @@ pub struct Mix {
     pub deadlines: bool,
     /// Whether commands set or read a time to live. This needs clocks that differ by much less than [`EXPIRY_STEP_S`].
     pub expiries: bool,
-    /// Whether some `MULTI` transactions [write in place](Action::writes_in_place).
-    pub in_place: bool,
+    /// Whether some `MULTI` transactions include an `INFO`, which keeps them on their client's node.
+    pub has_info: bool,
     pub transactions: Vec<Form>,
     pub transaction_percent: usize,
     /// How many of its kind's write templates a pair uses; `None` means all.
@@ -51,7 +51,7 @@ impl Default for Mix {
             several_keys: true,
             deadlines: false,
             expiries: true,
-            in_place: false,
+            has_info: false,
             transactions: vec![Form::Multi, script(true), script(false)],
             transaction_percent: 15,
             templates: None,
@@ -80,7 +80,7 @@ impl Mix {
             templates: random.one_in(2).then_some(3),
             ..Mix::default()
         };
-        Mix { in_place: mix.transactions[0] == Form::Multi && mix.transaction_percent > 0, ..mix }
+        Mix { has_info: mix.transactions[0] == Form::Multi && mix.transaction_percent > 0, ..mix }
     }
 
     fn allows(&self, template: &str) -> bool {
@@ -215,7 +215,7 @@ impl Workload {
                 commands.push(self.request(template, key));
             }
         }
-        if self.mix.in_place && form == Form::Multi && self.random.one_in(4) {
+        if self.mix.has_info && form == Form::Multi && self.random.one_in(4) {
             commands.insert(1, self.request("INFO cluster", 0));
         }
         Action { form, commands }

@@ -97,19 +97,6 @@ fn a_running_script_is_left_out_and_does_not_prevent_a_snapshot() {
 }
 
 #[test]
-fn a_snapshot_waits_for_a_transaction_that_writes_in_place() {
-    for size in [1, 3] {
-        let cluster = Cluster::start(size, &[("enable-debug-command", "yes")]);
-        let (mut writer, mut connection) = (cluster.connect(size - 1), cluster.connect(0));
-        // DBSIZE makes the transaction commit its first write early.
-        writer.send_lines(&["MULTI", "SET first 1", "DBSIZE", "DEBUG SLEEP 1", "SET second 1", "EXEC"]);
-        wait::until("the first write is stored", 30, || connection.done("DBSIZE").integer() > 0);
-        create(&mut connection);
-        assert_eq!(names(&mut connection).len(), 2);
-    }
-}
-
-#[test]
 fn a_snapshot_waits_for_the_recovery_of_a_half_applied_commit() {
     let mut cluster = Cluster::start_linked(5, &[], 0);
     let near = cluster.key_where("near", |homes| homes.contains(&0) && !homes.contains(&4));

@@ -351,7 +351,9 @@ impl Clients {
         let raced = join(self.send(pair, before, began + left - lead), self.send(pair, after, end + lag)).await;
         operations.push(Operation::expiry(&pair.workload.keys, self.next_number(), period, true));
         operations.extend([raced.0, raced.1].concat());
-        if operations.iter().any(|operation| operation.replies.is_none() && operation.sent < end) {
+        if self.has_local_quorums
+            && operations.iter().any(|operation| operation.replies.is_none() && operation.sent < end)
+        {
             pair.exception.get_or_insert(Exception::DeadlineInDoubt);
         }
         self.record(pair, began, operations);
@@ -368,21 +370,11 @@ impl Clients {
         if operations.iter().any(|operation| !operation.action.is_read()) {
             pair.written = began..self.now();
         }
-        let (terms, keys) = (self.terms.borrow(), &pair.workload.keys);
+        let terms = self.terms.borrow();
         let disorder = |Operation { action, sent, .. }: &Operation| {
-            let is_divisible = match action.form {
-                Form::Read | Form::Write => keys.iter().all(|key| action.uses(key)),
-                form => form == Form::Multi,
-            };
-            if action.form == Form::Expiry || needs_majority(action) {
-                None
-            } else if terms.may_be_split(&pair.homes, pair.nodes.clone(), *sent) {
-                Some(Exception::LostMajority)
-            } else if terms.may_overtake(keys, *sent) {
-                Some(Exception::Overtaken)
-            } else {
-                (is_divisible && terms.may_be_unisolated(&pair.homes, *sent)).then_some(Exception::Unisolated)
-            }
+            let may_lack_majority = action.form != Form::Expiry && !needs_majority(action);
+            (may_lack_majority && terms.may_be_split(&pair.homes, pair.nodes.clone(), *sent))
+                .then_some(Exception::LostMajority)
         };
         operations.retain(|operation| operation.action.form != Form::Read || disorder(operation).is_none());
         let opacity = |operation: &Operation| match operation.replies {
@@ -435,7 +427,7 @@ impl Clients {
         };
         let commits = u64::from(is_beside_full_disk && operations.iter().any(is_commit));
         self.commits_beside_full_disks.set(self.commits_beside_full_disks.get() + commits);
-        let mut excuses = self.terms.borrow().excuses(node, &sequence);
+        let mut excuses = self.terms.borrow().excuses(node);
         // A node that has left the cluster closes its connections.
         excuses.extend(self.machines[node].gone.get().then_some(Excuse::FaultyNode));
         self.failures.borrow_mut().extend(failures.into_iter().map(|failure| failure.excused_by(excuses.clone())));
@@ -476,9 +468,5 @@ impl Wire for Simulated<'_> {
             }
         }
         Err(if machine.is_up() { ErrorKind::WouldBlock } else { ErrorKind::ConnectionReset }.into())
-    }
-
-    fn may_lack_quorum(&self) -> bool {
-        self.clients.terms.borrow().excuse_of(self.node).is_some()
     }
 }

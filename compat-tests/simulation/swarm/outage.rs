@@ -54,13 +54,12 @@ pub fn run(scenario: &Scenario) -> Result<Record, String> {
         ["0", "1"].into_iter().try_for_each(|database| run.set_option(database, "READS", "leased"))?;
     }
     let clients = Clients::new(scenario, run.machines.clone());
-    let has_fallbacks = setup.sloppy && setup.regions.is_empty() && run.machines.len() > 3;
-    clients.terms.borrow_mut().is_sloppy = has_fallbacks || setup.kind != "exact";
+    clients.terms.borrow_mut().has_local_quorums = setup.kind != "exact";
     clients.terms.borrow_mut().is_regional = setup.kind == "regional";
     clients.terms.borrow_mut().is_durable = setup.is_durable();
     run.start_clients(clients.clone().run());
     let mut outage = Outage {
-        counted: vec![[0; 6]; run.machines.len()],
+        counted: vec![[0; 3]; run.machines.len()],
         run,
         scenario,
         clients,
@@ -68,7 +67,7 @@ pub fn run(scenario: &Scenario) -> Result<Record, String> {
         last_loss: None,
         clock_correction: None,
         events: Vec::new(),
-        counts: BTreeMap::from([("transactions in place", 0)]),
+        counts: BTreeMap::new(),
     };
     let recovery = outage.unfold().and_then(|()| outage.recover());
     let Outage { mut run, clients, events, mut counts, .. } = outage;
@@ -106,9 +105,8 @@ struct Outage<'a> {
     last_loss: Option<(usize, Duration)>,
     /// The machine that has resumed with a late wall clock, and when that clock will be corrected.
     clock_correction: Option<(usize, Duration)>,
-    /// Each node's numbers of unisolated transactions, those in place, overtaken locks, pops put back, and reads with and
-    /// without a lease, at the last tick.
-    counted: Vec<[u64; 6]>,
+    /// Each node's numbers of pops put back, and of reads with and without a lease, at the last tick.
+    counted: Vec<[u64; 3]>,
     events: Vec<String>,
     counts: BTreeMap<&'static str, u64>,
 }
@@ -288,7 +286,7 @@ impl Outage<'_> {
         }
         self.run.pass(1)?;
         for node in 0..self.run.machines.len() {
-            self.count_transactions(node);
+            self.read_counters(node);
             self.note_removals(node);
             if self.run.machines[node].latest_node().is_some_and(|node| node.replica().is_rebuilding()) {
                 self.clients.terms.borrow_mut().note_rebuild(node, self.run.now());
@@ -311,45 +309,16 @@ impl Outage<'_> {
         }
     }
 
-    fn count_transactions(&mut self, node: usize) {
-        let counters = self.run.machines[node].latest_node().map_or([0; 6], |node| {
-            let [unisolated, in_place, overtaken, put_back] = [
-                &node.stats.transactions_unisolated,
-                &node.stats.transactions_in_place,
-                &node.stats.locks_overtaken,
-                &node.deliveries.put_back,
-            ]
-            .map(|count| count.load(Relaxed));
+    fn read_counters(&mut self, node: usize) {
+        let counters = self.run.machines[node].latest_node().map_or([0; 3], |node| {
             let leases = &node.participant.read_leases;
-            [unisolated, in_place, overtaken, put_back, leases.reads.sum(), leases.misses.sum()]
+            [node.deliveries.put_back.load(Relaxed), leases.reads.sum(), leases.misses.sum()]
         });
-        let [unisolated, in_place, overtaken, put_back, leased, missed] =
-            std::mem::replace(&mut self.counted[node], counters);
-        *self.counts.entry("leased reads").or_default() += counters[4].saturating_sub(leased);
-        *self.counts.entry("leased reads that needed a quorum").or_default() += counters[5].saturating_sub(missed);
-        if counters[0] > unisolated {
-            self.clients.terms.borrow_mut().unisolated.insert(node, self.run.now());
-        }
-        if counters[3] > put_back {
+        let [put_back, leased, missed] = std::mem::replace(&mut self.counted[node], counters);
+        *self.counts.entry("leased reads").or_default() += counters[1].saturating_sub(leased);
+        *self.counts.entry("leased reads that needed a quorum").or_default() += counters[2].saturating_sub(missed);
+        if counters[0] > put_back {
             self.clients.terms.borrow_mut().put_back_at = Some(self.run.now());
-        }
-        if counters[2] > overtaken {
-            self.note_overtaken_keys(node);
-        }
-        if counters[1] > in_place {
-            *self.counts.entry("transactions in place").or_default() += counters[1] - in_place;
-        }
-    }
-
-    /// Notes the keys that a node has locked, if the home nodes of any key, and so some acceptors, miss a majority there.
-    fn note_overtaken_keys(&self, node: usize) {
-        let (keys, now, mut terms) = (self.clients.keys.borrow(), self.run.now(), self.clients.terms.borrow_mut());
-        let near = (self.scenario.setup.kind == "local").then_some(node);
-        if let Some(coordinator) = self.run.machines[node].latest_node()
-            && terms.may_be_split(&self.clients.homes(&keys, near), node..node + 1, now)
-        {
-            let locked = keys.iter().filter(|key| coordinator.locks.is_locked(storage_key(0, key).token()));
-            terms.overtaken.extend(locked.map(|key| (key.clone(), now)));
         }
     }
 

@@ -189,6 +189,8 @@ impl Scenario {
         let (mut setup, mut mix) = (Setup::draw(seed, random), Mix::draw(random));
         if seed % 3 == 1 {
             setup = Setup { lagging_repair: setup.lagging_repair, ..Setup::with_defaults(5) };
+        } else if seed % 12 == 5 {
+            setup = Setup { lagging_repair: setup.lagging_repair, ..Setup::with_defaults(3) };
         } else if seed % LARGE_EVERY == 23 {
             setup = Setup {
                 nodes: 9 + random.below(4),
@@ -414,6 +416,10 @@ impl Walk<'_> {
                 if up.contains(&suspension.nodes()[0]) {
                     self.add(suspension);
                 }
+            }
+            // Two nodes that are cut off together are a majority for some keys, and could be a sloppy quorum for all.
+            Cause::Isolation if nodes == 5 && self.setup.regions.is_empty() && (node + other) % 2 == 1 => {
+                self.add(Trouble::Network(Fault::Split(vec![node, other])))
             }
             Cause::Isolation => self.add(Trouble::Network(Fault::Split(vec![node]))),
             Cause::BrokenLink => {

@@ -2,12 +2,11 @@
 //!
 //! Errors need a fault of the client's own node, or a second fault before the cluster has recovered from the first. In a
 //! regional database, any fault may cause them. The history of a pair is checked to its end, unless it meets an
-//! [`Exception`]. Only the faults of a key's own home nodes count toward one, and those of a commit's acceptors.
+//! [`Exception`]. Only the faults of a key's own home nodes count toward one.
 
 use super::scenario::{Crash, Trouble};
 use crate::faults::Fault;
 use crate::linearizable::history::{Action, Excuse, Form, Operation};
-use crate::linearizable::workload::Sequence;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
@@ -30,19 +29,15 @@ const IN_PROGRESS: Duration = Duration::from_millis(20);
 /// Why the manual promises nothing about the rest of a pair's history, until the cluster has recovered.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Exception {
-    /// With fallback nodes, or in a local or regional database, a key is written without a majority (consistency.md).
+    /// In a local or regional database, a key is written without a majority (consistency.md).
     LostMajority,
-    /// A write goes ahead of a commit whose acceptors have lost their majority (consistency.md).
-    Overtaken,
-    /// A command on several keys runs unisolated at a node that misses a majority of one (transactions.md).
-    Unisolated,
     /// Without DW, a key was written in the second before all machines lost power (durability.md).
     Blackout,
     /// With DW 2 or `appendfsync always`, a power cut and another fault leave a write in doubt (durability.md).
     SurfacingWrite,
     /// An element is put back after two faults or a crash have interrupted a blocking pop (queues.md).
     InterruptedPop,
-    /// A write in doubt races with a deadline (consistency.md).
+    /// In a local or regional database, a write in doubt races with a deadline (regions.md).
     DeadlineInDoubt,
     /// An action that [needs its reply](Action::needs_reply) gets none (queues.md, transactions.md).
     MissingReply,
@@ -53,8 +48,6 @@ impl Exception {
     pub fn name(self) -> &'static str {
         match self {
             Exception::LostMajority => "unchecked pairs: a key was written without a majority",
-            Exception::Overtaken => "unchecked pairs: a write overtook an undecidable commit",
-            Exception::Unisolated => "unchecked pairs: a command ran unisolated",
             Exception::Blackout => "unchecked pairs: all machines lost power before an fsync",
             Exception::SurfacingWrite => "unchecked pairs: a power cut left a write in doubt",
             Exception::InterruptedPop => "unchecked pairs: a popped element was put back",
@@ -69,8 +62,8 @@ pub type Homes = BTreeSet<Vec<usize>>;
 
 #[derive(Default)]
 pub struct Terms {
-    /// Whether a key accepts writes without a majority of its home nodes.
-    pub is_sloppy: bool,
+    /// Whether each region orders its own writes.
+    pub has_local_quorums: bool,
     /// Whether one failed node can cause `NOQUORUM` for a key that a transaction has just written.
     pub is_regional: bool,
     /// The faults that the scenario will begin, each with its approximate time.
@@ -82,10 +75,6 @@ pub struct Terms {
     pub put_back_at: Option<Duration>,
     /// When all machines had last fsynced everything.
     pub synced_at: Duration,
-    /// When each node last ran a transaction unisolated.
-    pub unisolated: BTreeMap<usize, Duration>,
-    /// When a plain command last went ahead of a lock, for each key that the same node had locked then.
-    pub overtaken: BTreeMap<String, Duration>,
     /// Each suspension of a machine. It fsyncs nothing meanwhile.
     suspensions: Vec<(usize, Range<Duration>)>,
     /// When the latest fault began.
@@ -182,19 +171,14 @@ impl Terms {
     }
 
     /// Why a sequence that has just ended may have failed.
-    pub fn excuses(&self, node: usize, sequence: &Sequence) -> Vec<Excuse> {
-        let is_in_place = !self.faults.is_empty() && sequence.actions.iter().any(Action::writes_in_place);
+    pub fn excuses(&self, node: usize) -> Vec<Excuse> {
         let refuses_writes = self.excuse_of(node).is_some()
             && self.faults.iter().any(|(trouble, _)| matches!(trouble, Trouble::FullDisk(_) | Trouble::WrongClock(..)));
-        let excuses = [
-            self.excuse_of(node),
-            is_in_place.then_some(Excuse::InPlace),
-            refuses_writes.then_some(Excuse::DiskOrClock),
-        ];
+        let excuses = [self.excuse_of(node), refuses_writes.then_some(Excuse::DiskOrClock)];
         excuses.into_iter().flatten().collect()
     }
 
-    /// Whether one of the `coordinators` may have let fallback nodes stand in for a majority since this time.
+    /// Whether one of the `coordinators` may have missed a majority of its region's voters since this time.
     pub fn may_be_split(&self, homes: &Homes, coordinators: Range<usize>, since: Duration) -> bool {
         self.splits(&self.felt_since(since), homes, coordinators)
     }
@@ -210,31 +194,13 @@ impl Terms {
 
     fn splits(&self, faults: &[Trouble], homes: &Homes, mut coordinators: Range<usize>) -> bool {
         let faulty = BTreeSet::from_iter(faults.iter().flat_map(Trouble::nodes));
-        self.is_sloppy && faulty.len() > 1 && coordinators.any(|node| misses_majority(faults, node, homes))
+        self.has_local_quorums && faulty.len() > 1 && coordinators.any(|node| misses_majority(faults, node, homes))
     }
 
     /// A wiped node counts toward no quorum before it has its data back, which another fault can delay.
     fn felt_since(&self, since: Duration) -> Vec<Trouble> {
         let rebuilding = self.rebuilds.iter().filter(|(_, at)| since <= **at);
         self.recent(since).cloned().chain(rebuilding.map(|(node, _)| Trouble::Down(*node, Crash::Wipe))).collect()
-    }
-
-    /// Whether a node that missed a majority of these home nodes has run a transaction unisolated since this time.
-    pub fn may_be_unisolated(&self, homes: &Homes, since: Duration) -> bool {
-        let is_cut_off = |node: usize| {
-            self.recent(since).any(|trouble| match trouble {
-                Trouble::Network(Fault::Split(side)) => side[..] == [node],
-                Trouble::Pause(paused) | Trouble::Suspended(paused, _) => *paused == node,
-                _ => false,
-            })
-        };
-        let mut nodes = self.unisolated.iter().filter(|(_, at)| since <= **at).map(|(node, _)| *node);
-        nodes.any(|node| is_cut_off(node) || misses_majority(&self.felt_since(since), node, homes))
-    }
-
-    /// Whether a plain command may have gone ahead of a lock on one of these keys since this time.
-    pub fn may_overtake(&self, keys: &[String], since: Duration) -> bool {
-        keys.iter().any(|key| self.overtaken.get(key).is_some_and(|at| since <= *at))
     }
 
     /// Whether a write that was sent at this time, and is now in doubt, may return as a sibling.
@@ -274,7 +240,7 @@ fn misses_majority(faults: &[Trouble], observer: usize, homes: &Homes) -> bool {
     homes.iter().any(|list| 2 * list.iter().filter(is_missing).count() >= list.len())
 }
 
-/// Whether an action is refused without a majority, even if there are fallback nodes (transactions.md).
+/// Whether an action is refused without a majority in every kind of database (transactions.md).
 pub fn needs_majority(action: &Action) -> bool {
     let writes_stream = action.form == Form::Write && action.commands[0][0].starts_with(b"X");
     matches!(action.form, Form::Script { .. }) || writes_stream || action.blocks() && !action.is_read()

@@ -62,6 +62,7 @@ fn an_old_lock_request_arrives(neighbor_restarts: bool) -> Result<(), String> {
         acceptors: [rebuilt, neighbor, third].map(tag).into(),
         needs_fsync: false,
         includes_first_region: false,
+        is_within_region: false,
     };
 
     rebuild(&mut script, rebuilt)?;

@@ -79,8 +79,6 @@ pub fn leaves_the_database(arguments: &[Bytes]) -> Option<Reply> {
 mod tests {
     use super::*;
     use crate::command::arguments::target::test_support::{arguments, error_line};
-    use crate::command::failure;
-    use crate::dynamo::message::operation::Failure;
 
     #[test]
     fn commands_that_name_another_database_are_rejected() {

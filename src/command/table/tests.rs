@@ -118,19 +118,14 @@ fn row(text: &str) -> &'static Command {
 
 #[test]
 fn transaction_kind_depends_on_the_request_and_the_number_of_nodes() {
-    let [multi_key, computed, commands, strict] = [
-        TransactionKind::MultiKey,
-        TransactionKind::ComputedWrites,
-        TransactionKind::Commands,
-        TransactionKind::StrictCommands,
-    ]
-    .map(Some);
+    let [multi_key, commands, strict] =
+        [TransactionKind::MultiKey, TransactionKind::Commands, TransactionKind::StrictCommands].map(Some);
     for (requests, on_single_node, in_cluster) in [
         ("get a|set a nx|set a 1 xx|del a|mset a 1|mget a b|exists a b|sort a alpha|rename a b c", None, None),
         ("mset a 1 b 2|del a b|unlink a b|msetex 2 a nx b xx ex 5", None, multi_key),
         ("sunion a b|sort a by w*|json.mset a $ 1 b . 2", multi_key, multi_key),
-        ("sunionstore a a b|copy a b|bitop not a b|sort a store b|pfmerge a b|lmpop 2 a b left", computed, computed),
-        ("json.mset a $ 1 b $.x 2", computed, computed),
+        ("sunionstore a a b|copy a b|bitop not a b|sort a store b|pfmerge a b|lmpop 2 a b left", multi_key, multi_key),
+        ("json.mset a $ 1 b $.x 2", multi_key, multi_key),
         ("set a 1 nx|setnx a 1|hsetnx a f 1|set a 1 ifeq 0|delex a ifne 1|delifeq a 1|increx a", None, commands),
         ("rename a b|move a 1|msetnx a 1|lmove a b left left|smove a b m", commands, commands),
         ("msetex 1 a 1 nx|msetex 1 a 1 xx|msetex 1 a 1 keepttl", commands, commands),

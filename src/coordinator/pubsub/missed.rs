@@ -49,10 +49,13 @@ impl PubSub {
             }
             sleep(RETRY_INTERVAL).await;
             let view = self.peers.view();
-            let is_due = |id: &NodeId, _: &mut Misses| {
+            let is_due = |(id, _): &(NodeId, Misses)| {
                 view.node_of(id).is_none_or(|node| node.is_dead || (node.is_reachable() && node.responds()))
             };
-            let due = Vec::from_iter(self.missed.lock().extract_if(.., is_due));
+            let mut missed = self.missed.lock();
+let due: BTreeMap<_, _>;
+(due, *missed) = std::mem::take(&mut *missed).into_iter().partition(is_due);
+drop(missed);
             for (id, Misses(misses)) in due {
                 let Some(link) = super::link_to(&view, &id)
                     .filter(|link| link.supports(Level::V9) && view.node_of(&id).is_some_and(|node| !node.is_dead))

@@ -463,7 +463,14 @@ mod tests {
             let alone =
                 [Candidate { node: 0, home: true, reachable: true, ..Candidate::default() }].into_iter().collect();
             let needs = put::Thresholds { n: 1, w: 1 };
-            let wanted = put::Wanted { needs, other: None, sync: false, sloppy: true, has_dead_home: false };
+            let wanted = put::Wanted {
+                needs,
+                other: None,
+                sync: false,
+                sloppy: true,
+                fallbacks_max: u8::MAX,
+                has_dead_home: false,
+            };
             let (mut machine, _) = put::Put::start(0, alone, wanted).unwrap();
             machine.failed(0, error.is_in_doubt());
             let failure = put_failure(&machine, Some(&error.to_string()));

@@ -483,7 +483,7 @@ mod tests {
         for phase in [Phase::Transfer, Phase::Switched] {
             let view = changing(phase, &[1, 2, 3]);
             for key in keys() {
-                let candidates = candidates(&view, &key, 3, &[]);
+                let candidates = candidates(&view, &key, view.policy_of(&key), &[]);
                 let of = |is: &dyn Fn(&Candidate) -> bool| -> Vec<u16> {
                     let mut nodes: Vec<u16> = candidates.iter().filter(|of| is(of)).map(|of| of.node).collect();
                     nodes.sort_unstable();
@@ -508,7 +508,7 @@ mod tests {
             let mut view = View { ring, ..changing(Phase::PreCopy, &[0, 1, 2]) };
             view.nodes[3].is_dead = true;
             let key = keys().find(|key| homes(&view, key, 3).all(|home| home != 0)).unwrap();
-            let mut candidates = candidates(&view, &key, 3, &[]);
+            let mut candidates = candidates(&view, &key, view.policy_of(&key), &[]);
             candidates.iter_mut().for_each(|of| of.reachable = of.node < 2);
             let is_read = readable(&view, candidates.clone()).iter().any(|of| of.node == 0);
             let write = put::Put::start(1, candidates, wanted(&view, &key, view.policies[0], None));
@@ -524,7 +524,7 @@ mod tests {
         let view = View { ring: other.ring, other: None, phase: Phase::Stable, ..View::five() };
         assert!(!view.is_in_ring(0) && view.is_in_ring(1));
         for key in keys() {
-            assert!(candidates(&view, &key, 3, &[]).iter().all(|candidate| candidate.node != 0));
+            assert!(candidates(&view, &key, view.policy_of(&key), &[]).iter().all(|candidate| candidate.node != 0));
         }
     }
 }

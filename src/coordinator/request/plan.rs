@@ -293,24 +293,16 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_decides_a_write_of_any_size_unless_it_is_lost_or_in_other_regions() {
-        let healthy = MajorityFacts::default();
-        let (lost, regional) =
-            (MajorityFacts { is_lost: true, ..healthy }, MajorityFacts { is_regional: true, ..healthy });
-        let contested = MajorityFacts { needs_locks: true, ..regional };
-        for (command, majority, expected) in [
-            ("set", healthy, "transaction"),
-            ("large set", healthy, "transaction"),
-            ("set R 1", healthy, "write"),
-            ("get", healthy, "read"),
-            ("set", lost, "read, write"),
-            ("incr", MajorityFacts { is_required: true, ..lost }, "transaction"),
-            ("set", regional, "read, write"),
-            ("set", contested, "transaction"),
-            ("set", MajorityFacts { is_lost: true, ..contested }, "read, write"),
+    fn a_write_of_any_size_that_gets_no_draft_takes_locks() {
+        for (command, expected) in [
+            ("set", "transaction"),
+            ("large set", "transaction"),
+            ("incr", "transaction"),
+            ("set R 1", "write"),
+            ("get", "read"),
         ] {
-            let facts = |_: &[u16]| KeyFacts { first_home: Some(0), majority: Some(majority), ..KeyFacts::default() };
-            assert_eq!(planned(0, command, facts, Forwarding::Once), expected, "{command} with {majority:?}");
+            let facts = |_: &[u16]| KeyFacts { first_home: Some(0), may_lock: true, ..KeyFacts::default() };
+            assert_eq!(planned(0, command, facts, Forwarding::Once), expected, "{command}");
         }
     }
 
@@ -321,11 +313,7 @@ mod tests {
         let plain: Facts = |_| KeyFacts::default();
         let runs: Facts = |nodes| KeyFacts { first_home: Some(nodes[0]), ..KeyFacts::default() };
         let current: Facts = |nodes| KeyFacts { first_home: Some(nodes[0]), is_current: true, ..KeyFacts::default() };
-        let refused: Facts = |nodes| KeyFacts {
-            first_home: Some(nodes[0]),
-            majority: Some(MajorityFacts::default()),
-            ..KeyFacts::default()
-        };
+        let refused: Facts = |nodes| KeyFacts { first_home: Some(nodes[0]), may_lock: true, ..KeyFacts::default() };
         let recorded: Facts =
             |nodes| KeyFacts { first_home: Some(nodes[0]), needs_record: true, ..KeyFacts::default() };
         let follows: Facts = |nodes| KeyFacts { followed: Some(nodes[2]), ..KeyFacts::default() };

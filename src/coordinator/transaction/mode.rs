@@ -130,10 +130,9 @@ mod tests {
     use super::TransactionKind::*;
     use super::*;
 
-    const KINDS: [TransactionKind; 9] = [
+    const KINDS: [TransactionKind; 8] = [
         PlainWrites,
         MultiKey,
-        ComputedWrites,
         MergingCommands,
         Commands,
         StrictCommands,
@@ -163,38 +162,13 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_downgraded_while_a_majority_is_left() {
-        let no_majority = Some(Failure::NoReplicas { reachable: 2, needed: 3 });
-        let facts =
-            Facts { quorums_overlap: true, no_majority, can_lock: true, has_plain_quorums: true, ..Facts::default() };
-        assert_eq!(modes(facts), "PlainWrites: InPlace, Commands: Refused");
-    }
-
-    #[test]
-    fn a_node_that_may_be_cut_off_downgrades_nothing() {
-        let no_majority = Some(Failure::NoReplicas { reachable: 1, needed: 2 });
-        let strict = Facts { quorums_overlap: true, no_majority, may_be_cut_off: true, ..Facts::default() };
-        let sloppy = Facts { has_plain_quorums: true, ..strict.clone() };
-        assert_eq!(modes(strict), "PlainWrites: Refused");
-        assert_eq!(modes(sloppy.clone()), "PlainWrites: Waiting, Commands: Refused");
-        assert_eq!(
-            modes(Facts { is_best_effort: true, ..sloppy }),
-            "PlainWrites: Plain, MultiKey: Downgraded, StrictCommands: Refused"
-        );
-    }
-
-    #[test]
-    fn only_the_listed_kinds_run_without_a_majority() {
+    fn only_a_best_effort_database_runs_without_a_majority() {
         let no_majority = Some(Failure::NoReplicas { reachable: 1, needed: 2 });
         let strict = Facts { quorums_overlap: true, no_majority, ..Facts::default() };
-        let sloppy = Facts { has_plain_quorums: true, ..strict.clone() };
-        assert_eq!(modes(strict), "PlainWrites: Plain, MultiKey: Refused");
+        assert_eq!(modes(strict.clone()), "PlainWrites: Refused");
+        assert_eq!(modes(Facts { may_be_cut_off: true, ..strict.clone() }), "PlainWrites: Waiting");
         assert_eq!(
-            modes(sloppy.clone()),
-            "PlainWrites: Plain, MultiKey: Downgraded, ComputedWrites: Refused, MergingCommands: Downgraded, Commands: Refused"
-        );
-        assert_eq!(
-            modes(Facts { is_best_effort: true, ..sloppy }),
+            modes(Facts { is_best_effort: true, ..strict }),
             "PlainWrites: Plain, MultiKey: Downgraded, StrictCommands: Refused"
         );
     }

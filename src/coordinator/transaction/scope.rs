@@ -253,7 +253,7 @@ mod tests {
     fn all_home_nodes_vote_unless_the_database_is_local() {
         for (kind, own_region) in [(Exact, None), (Regional, Some("bba"))] {
             let view = View::two_regions(kind, 4);
-            let scope = Scope::new(&view, true);
+            let scope = Scope::new(&view, true, false);
             let homes = scope.homes(&view, &key());
             assert_eq!((homes.read.len(), homes.learners.len()), (5, 0));
             assert_eq!(homes.own_region.map(|own| regions(&view, own.read)).as_deref(), own_region);
@@ -279,7 +279,7 @@ mod tests {
         let mut view = View::two_regions(Local, 4);
         for (failed, asked) in [(0, "bb"), (3, "bba")] {
             view.nodes[failed].is_dead = true;
-            assert_eq!(regions(&view, Scope::new(&view, false).homes(&view, &key()).all()), asked);
+            assert_eq!(regions(&view, Scope::new(&view, false, false).homes(&view, &key()).all()), asked);
         }
     }
 
@@ -300,17 +300,17 @@ mod tests {
     fn the_first_region_decides_the_stream_writes_of_all_regions() {
         for (me, asked) in [(0, "aaa"), (4, "aaabb")] {
             let view = View::two_regions(Local, me);
-            let homes = Scope::new(&view, true).homes(&view, &key());
+            let homes = Scope::new(&view, true, false).homes(&view, &key());
             assert_eq!(regions(&view, homes.all()), asked);
             assert_eq!(regions(&view, homes.read), "aaa");
-            assert_eq!(Scope::new(&view, false).orders_stream(&view, &key()), me == 0);
+            assert_eq!(Scope::new(&view, false, false).orders_stream(&view, &key()), me == 0);
         }
     }
 
     #[test]
     fn a_change_of_kind_needs_a_local_and_a_global_majority() {
         let view = View::two_regions(Local, 4).changing_to(&View::two_regions(Exact, 4), Phase::Transfer);
-        let homes = Scope::new(&view, false).homes(&view, &key());
+        let homes = Scope::new(&view, false, false).homes(&view, &key());
         assert!(!homes.has_majority(|node| node >= 3) && !homes.has_majority(|node| node < 3));
         assert!(homes.has_majority(|node| node >= 2) && homes.learners.is_empty());
     }

@@ -16,7 +16,7 @@ impl<V: Value> Object<V> {
     /// Whether the value of a live sibling accounts for another one, as a sum or a union does.
     fn accounts_for(&self, read: &Sibling<V>, other: &Sibling<V>, now_ms: u64) -> bool {
         other.name == read.name
-            && (read.includes(other, self.live(now_ms)) || (read.may_be_sketch() && other.may_be_sketch()))
+            && (read.includes(other, self.live(now_ms)) || (read.sketch().is_some() && other.sketch().is_some()))
     }
 
     /// Removes the siblings that make up the value of the one with this dot.

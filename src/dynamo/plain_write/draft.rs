@@ -224,8 +224,7 @@ mod tests {
             elapsed,
             limits,
             responds: &|_| false,
-            has_fallback: true,
-            is_split: true,
+            may_go_unchecked: true,
             cannot_call: false,
             other_homes: 2,
         })

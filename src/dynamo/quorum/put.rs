@@ -363,7 +363,14 @@ mod tests {
     use proptest::prelude::*;
 
     fn wanted(w: u8, sloppy: bool) -> Wanted {
-        Wanted { needs: Thresholds { n: 3, w }, other: None, sync: false, sloppy, has_dead_home: false }
+        Wanted {
+            needs: Thresholds { n: 3, w },
+            other: None,
+            sync: false,
+            sloppy,
+            fallbacks_max: u8::MAX,
+            has_dead_home: false,
+        }
     }
 
     /// As [`wanted`] in both rings.
@@ -648,7 +655,7 @@ mod tests {
         ) {
             let all = candidates(&spec);
             let needs = |w| Thresholds { n: 6, w };
-            let wanted = Wanted { needs: needs(w), other: Some(needs(other_w)), sync: false, sloppy: false, has_dead_home: false };
+            let wanted = Wanted { needs: needs(w), other: Some(needs(other_w)), sync: false, sloppy: false, fallbacks_max: u8::MAX, has_dead_home: false };
             let Ok((mut put, sends)) = Put::start(0, all.clone(), wanted) else { return Ok(()) };
             let (mut open, mut applied): (Vec<u16>, Vec<u16>) = (sends.iter().map(|send| send.to).collect(), vec![]);
             for (node, ok) in events {

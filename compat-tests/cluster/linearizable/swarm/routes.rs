@@ -29,7 +29,6 @@ const ROUTES: &[(&str, IsAllowed)] = &[
     ("route_backup_batches", |scenario| scenario.has_event(Event::Backup)),
     ("transaction_groups", |_| true),
     ("transactions_recovered", |_| true),
-    ("transactions_in_place", |scenario| scenario.mix.in_place && scenario.setup.regions.is_none()),
     (UNISOLATED, |scenario| scenario.has_event(Event::LostMajority)),
     ("hedged_reads", |_| true),
     ("read_repairs", |_| true),

@@ -78,7 +78,7 @@ fn exec_returns_nil_if_any_watched_key_has_changed() {
 fn a_key_that_cannot_be_read_discards_the_transaction() {
     let all = vec![watched("k", &one("v")), watched("l", &one("v"))];
     let line = error_line(verdict(all, vec![too_few(), Outcome::Got(one("v"))], NOW_MS));
-    let expected = "EXECABORT Transaction discarded because a watched key could not be read: NOREPLICAS ";
+    let expected = "EXECABORT Transaction discarded because a watched key could not be read: UNAVAILABLE ";
     assert!(line.starts_with(expected), "{line}");
 }
 
@@ -91,5 +91,5 @@ fn watch_records_the_index_and_r_and_fails_if_any_read_fails() {
     assert_eq!((read[0].r, read[0].index, &read[0].version), (Some(3), 2, &version(&key, &one("v"))));
     let outcomes = vec![Outcome::Got(one("v")), too_few()];
     let line = error_line(marks(vec![look("k"), look("l")], outcomes, (0, place()), NOW_MS, Hlc(7)).unwrap_err());
-    assert!(line.starts_with("NOREPLICAS "), "{line}");
+    assert!(line.starts_with("UNAVAILABLE "), "{line}");
 }

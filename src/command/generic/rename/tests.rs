@@ -88,7 +88,7 @@ fn renaming_a_key_to_itself_only_checks_that_it_exists() {
 fn an_error_says_how_far_the_transfer_got() {
     let begin = |old| begun(transfer(true, true), old, Object::default());
     let (_, _, step) = after_put(begin(one("v")), Outcome::Failed(REFUSED));
-    assert!(line(step).starts_with("NOREPLICAS "));
+    assert!(line(step).starts_with("UNAVAILABLE "));
     let (_, _, step) = after_put(begin(one("v")), Outcome::Failed(UNSURE));
     assert!(line(step).starts_with("NOQUORUM the new key may have been written, and the old key is unchanged: "));
 

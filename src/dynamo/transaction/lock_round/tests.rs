@@ -172,7 +172,13 @@ fn requests_that_time_out_allow_a_downgrade_only_if_their_nodes_are_down() {
 #[test]
 fn a_copy_is_fetched_from_a_majority_of_its_home_nodes() {
     let id = GroupId { timestamp: Hlc(1), executor: NodeTag(1) };
-    let header = GroupHeader { id, acceptors: Arc::default(), needs_fsync: false, includes_first_region: false };
+    let header = GroupHeader {
+        id,
+        acceptors: Arc::default(),
+        needs_fsync: false,
+        includes_first_region: false,
+        is_within_region: false,
+    };
     let mut round = start(Locking::Try, [false, true]);
     let fetches = |node| if let Request::LockAndFetch(.., at) = round.request(&header, node) { at } else { Vec::new() };
     assert_eq!([0, 1, 2, 3].map(fetches), [vec![], vec![1], vec![1], vec![]]);

@@ -8,7 +8,13 @@ const RECOVERY: Ballot = Ballot { round: 1, by: ME };
 const REQUEST: RequestId = RequestId { stream: 1, number: 1, floor: 1 };
 
 fn header() -> GroupHeader {
-    GroupHeader { id: ID, acceptors: [1, 2, 3].map(NodeTag).into(), needs_fsync: false, includes_first_region: false }
+    GroupHeader {
+        id: ID,
+        acceptors: [1, 2, 3].map(NodeTag).into(),
+        needs_fsync: false,
+        includes_first_region: false,
+        is_within_region: false,
+    }
 }
 
 fn proposal() -> LoggedDraft {
