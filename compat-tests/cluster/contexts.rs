@@ -162,12 +162,11 @@ fn ids_leave_the_context_short_and_are_still_recognized() {
 }
 
 #[test]
-fn a_transaction_archives_and_recognizes_ids() {
+fn archived_ids_are_recognized() {
     let cluster = confirmed(3, &[]);
     let mut connection = cluster.connect(0);
     for number in (0..80).chain(0..80) {
-        let [.., done] = connection.run_lines(["MULTI", &format!("DYN.SET k {number} ID {number}"), "EXEC"]);
-        assert!(!done.items()[0].is_error(), "{done}");
+        connection.done(&format!("DYN.SET k {number} ID {number}"));
     }
     assert_eq!(connection.done("DYN.GET k").items()[1].items().len(), 80);
 }
@@ -229,7 +228,10 @@ fn a_delete_without_a_context_removes_what_its_node_has_missed() {
 
     writer.done("DYN.SET last v W 3");
     (0..2).for_each(|at| cluster.nodes[at].kill9());
-    wait::until("a delete needs no read quorum", 30, || !deleter.run("DYN.DEL last W 1").is_error());
+    cluster.wait_until_reachable(2, &[2]);
+    assert!(deleter.run("DYN.DEL last W 1").error().contains("nothing was changed"));
+    let context = deleter.done("DYN.GET last R 1").items()[0].text();
+    deleter.done(&format!("DYN.DEL last CONTEXT {context} W 1"));
     assert_eq!(deleter.done("DYN.GET last LOCAL").items()[1].to_string(), "[]");
 }
 

@@ -154,7 +154,7 @@ fn databases_with_different_n_converge_on_their_home_nodes() {
     const KEYS: usize = 150;
     let mut cluster = Cluster::start(4, &[("exchange-interval-ms", "100")]);
     cluster.set_policy(0, 1, "N 2 R 1 W 1");
-    cluster.set_policy(0, 2, "N 1 R 1 W 1");
+    cluster.set_policy(0, 2, "N 1 R 1 W 1 BEST-EFFORT yes");
     cluster.nodes[3].kill9();
     cluster.wait_until_reachable(0, &[0, 1, 2]);
     for database in [0, 1, 2] {

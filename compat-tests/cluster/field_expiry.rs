@@ -159,6 +159,7 @@ fn expiry_invalidates_caches_and_aborts_watching_transactions() {
 #[test]
 fn deadlines_merge_after_a_partition() {
     let cluster = Cluster::start_linked(5, &[], 2);
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     let (homes, all) = (cluster.homes(0, 0, "k"), [0, 1, 2, 3, 4]);
     let fallback = all.into_iter().find(|node| !homes.contains(node)).unwrap();
     let (minority, majority): (Vec<_>, Vec<_>) = all.into_iter().partition(|node| [homes[2], fallback].contains(node));

@@ -155,15 +155,16 @@ fn a_node_killed_before_or_after_a_flush_resurrects_nothing() {
     // A clean restart resurrects nothing either, and the node remembers which writes of other nodes it has seen.
     write(&cluster, &[2], "young", 20);
     wait_until_whole(&cluster, &[0, 1, 2], "young", 20);
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     cluster.nodes[1].sigterm();
     cluster.nodes[1].restart();
     cluster.nodes[2].kill9();
     cluster.nodes[0].kill9();
     cluster.wait_until_reachable(1, &[1]);
     assert_eq!(
-        cluster.connect(1).run("FLUSHALL").to_string(),
+        cluster.connect(1).run("FLUSHDB").to_string(),
         "+OK",
-        "a lone node flushes the other nodes' writes that it has seen"
+        "a lone best-effort node flushes the other nodes' writes that it has seen"
     );
     cluster.nodes[0].restart();
     cluster.nodes[2].restart();

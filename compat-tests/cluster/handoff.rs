@@ -220,7 +220,7 @@ fn hints_beyond_the_bound_are_dropped_and_their_copies_are_found_again() {
 #[test]
 fn the_only_copy_of_a_key_outlives_its_hint() {
     let mut cluster = Cluster::start(4, &[("hint-ttl-ms", "300")]);
-    cluster.set_policy(0, 0, "N 1 R 1 W 1");
+    cluster.set_policy(0, 0, "N 1 R 1 W 1 BEST-EFFORT yes");
     let homed = |key: &String| cluster.homes(0, 0, key) == [3];
     let keys: Vec<String> = (0..).map(|at| format!("only:{at}")).filter(homed).take(50).collect();
     cluster.nodes[3].kill9();

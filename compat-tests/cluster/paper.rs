@@ -174,10 +174,11 @@ fn any_node_takes_any_request() {
 }
 
 /// §4.5 and §4.6: always writeable. With W = 1, one node of three accepts writes. If only one home node is up, a sloppy
-/// quorum reaches W = 2 with fallback nodes, and a strict quorum refuses the write.
+/// quorum reaches W = 2 with fallback nodes, for `DYN.SET` and in a best-effort database. Other writes are refused.
 #[test]
 fn writes_continue_while_home_nodes_are_down() {
     let mut cluster = Cluster::start(5, &[("storage-engine", "memory")]);
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     cluster.set_policy(0, 1, "SLOPPY no");
     let homes = cluster.homes(0, 0, "k");
     assert_eq!(homes, cluster.homes(0, 1, "k"), "placement does not depend on the database");
@@ -189,7 +190,11 @@ fn writes_continue_while_home_nodes_are_down() {
         assert_eq!(connection.run(&format!("SET k from-{at}")).to_string(), "+OK");
         assert_eq!(connection.run("GET k").text(), format!("from-{at}"));
         connection.done("SELECT 1");
-        assert!(connection.run("SET k v").error().starts_with("NOREPLICAS"), "strict: one of three homes is up");
+        assert!(connection.run("DYN.SET k v").error().starts_with("UNAVAILABLE"), "strict: one of three homes is up");
+        connection.done("SELECT 2");
+        assert!(connection.run("SET k v").error().starts_with("UNAVAILABLE"), "the default needs a majority");
+        connection.done(&format!("DYN.SET k from-{at}"));
+        assert!(context_and_values(&connection.done("DYN.GET k")).1.contains(&format!("from-{at}")));
     }
     // Two of three replicas are enough for the reply, so the last copy may still be in transit.
     wait::until("two fallbacks hold what two homes should", 10, || {

@@ -23,7 +23,7 @@ struct Cell {
 }
 
 /// Tests every N up to 3 and every R and W up to N, with three, two and one node up. A strict database serves exactly
-/// when enough home nodes are up. Otherwise it immediately returns NOREPLICAS and says that nothing was changed.
+/// when enough home nodes are up. Otherwise it immediately returns an error that says that nothing was changed.
 #[test]
 fn strict_quorums() {
     matrix(false);
@@ -66,7 +66,7 @@ fn a_reading_fallback_node_counts_only_for_a_home_node_that_is_down() {
     }
     // The second home node also fails, but that has not been detected yet.
     cluster.nodes[2].freeze();
-    assert_eq!(connection.done(&format!("GET {key}")).text(), "value");
+    assert_eq!(connection.done(&format!("DYN.GET {key}")).items()[1].to_string(), r#"["value"]"#);
 }
 
 fn matrix(sloppy: bool) {
@@ -121,14 +121,17 @@ fn tried(
     connection.done(&format!("SELECT {}", cell.database));
     let mut wrong = Vec::new();
     for (line, needed, refusal) in [
-        (format!("SET {key} v"), cell.w, "NOREPLICAS Not enough good replicas to write."),
-        (format!("GET {key}"), cell.r, "NOREPLICAS Not enough good replicas to read."),
+        (format!("SET {key} v"), cell.w, "Not enough good replicas to write."),
+        (format!("GET {key}"), cell.r, "Not enough good replicas to read."),
     ] {
         let begun = Instant::now();
         let reply = connection.run(&line);
         let took = begun.elapsed();
         let well = match &reply {
-            Value::Error(text) => healthy < needed && text.starts_with(refusal) && text.contains("nothing was changed"),
+            Value::Error(text) => {
+                let rest = text.strip_prefix("UNAVAILABLE ").or(text.strip_prefix("NOREPLICAS ")).unwrap_or_default();
+                healthy < needed && rest.starts_with(refusal) && rest.contains("nothing was changed")
+            }
             _ => healthy >= needed,
         };
         if !well || took > AT_ONCE {
@@ -170,7 +173,7 @@ fn a_read_without_a_quorum_reports_that_nothing_changed() {
     connection.done("DYN.QUORUM R 3");
     cluster.nodes[2].freeze();
     let reply = connection.run("GET k");
-    assert!(reply.error().starts_with("NOREPLICAS Not enough good replicas to read."), "{reply}");
+    assert!(reply.error().starts_with("UNAVAILABLE Not enough good replicas to read."), "{reply}");
     assert!(reply.error().contains("nothing was changed"), "{reply}");
     cluster.nodes[2].thaw();
 }

@@ -4,6 +4,7 @@ use crate::harness::cluster::{CHANGE_SECONDS, Cluster, VIEW_SECONDS};
 use crate::harness::http::get;
 use crate::harness::ports::free_port;
 use crate::harness::{info, wait};
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 
 #[test]
@@ -18,10 +19,9 @@ fn a_node_without_a_quorum_is_not_ready_and_keeps_its_blocked_clients_waiting() 
 
     cluster.links().cut(&[0, 1], &[2, 3, 4]);
     cluster.wait_until_reachable(0, &[0, 1]);
-    assert_eq!(get(admin, "/readyz", "").0, 200, "two nodes are a sloppy quorum");
-    assert!(client.done("CLUSTER INFO").text().starts_with("cluster_state:ok"));
-
+    assert_eq!(get(admin, "/readyz", "").0, 503, "two nodes are no majority for most keys");
     cluster.links().cut(&[0], &[1]);
+    cluster.wait_until_reachable(0, &[0]);
     let mut worker = cluster.connect(0);
     worker.send(&["BLPOP", "jobs", "0"]).unwrap();
     let unready = (503, "the node cannot reach a quorum\n".to_owned());
@@ -34,9 +34,12 @@ fn a_node_without_a_quorum_is_not_ready_and_keeps_its_blocked_clients_waiting() 
         "BZPOPMIN sorted 0.2",
         "XREAD BLOCK 200 STREAMS stream $",
         "XREADGROUP GROUP group me BLOCK 200 STREAMS stream >",
-        "BLMPOP 5 1 list LEFT",
+        "BLMPOP 2 1 list LEFT",
     ] {
-        assert_eq!(client.run(request).to_string(), "nil", "{request}");
+        // Nil would claim that the key is empty.
+        let mut waiter = cluster.connect(0);
+        waiter.send(&Vec::from_iter(request.split(' '))).unwrap();
+        assert_eq!(waiter.receive().unwrap_err().kind(), ErrorKind::UnexpectedEof, "{request}");
     }
     assert_eq!(client.done("CLUSTER SLOTS"), slots);
 

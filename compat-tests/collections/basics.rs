@@ -66,6 +66,7 @@ fn every_node_serves_every_collection_type() {
 fn members_written_on_both_sides_of_a_partition_are_merged() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("the cluster has a simulated network");
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     cluster.connect(0).done("HSET h both 0 gone 0 count 5");
     network.cut(&[0], &[1, 2]);
     let (mut left, mut right) = (connect_with_quorum_one(&cluster, 0), connect_with_quorum_one(&cluster, 1));

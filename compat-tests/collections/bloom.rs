@@ -146,6 +146,7 @@ fn a_large_filter_merges_after_both_sides_have_written_every_block() {
 #[test]
 fn no_item_is_missing_after_both_sides_of_a_partition_have_filled_grown_and_created_filters() {
     let cluster = Cluster::start_linked(5, &[], 10);
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     let homes = cluster.homes(0, 0, "{f}");
     let fallbacks: Vec<usize> = (0..5).filter(|at| !homes.contains(at)).collect();
     // The side with two nodes has one home node in the first round, and none in the second.

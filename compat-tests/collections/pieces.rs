@@ -60,6 +60,7 @@ fn a_collection_that_exceeds_the_request_limit_is_repaired_and_rebuilt_within_th
 #[test]
 fn copies_that_grew_on_both_sides_of_a_partition_converge_and_leave_the_fallback_nodes() {
     let cluster = Cluster::start_linked(5, &[], 10);
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     let homes = cluster.homes(0, 0, "h");
     let fallbacks: Vec<usize> = (0..5).filter(|at| !homes.contains(at)).collect();
     write(&mut cluster.connect(homes[0]), 0..200);

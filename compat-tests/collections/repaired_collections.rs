@@ -115,6 +115,7 @@ fn a_home_node_that_lost_its_store_rebuilds_the_collection() {
 #[test]
 fn a_fallback_node_receives_the_collection_only_if_the_write_quorum_needs_it() {
     let mut cluster = filled(4);
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     let [first, second, third] = cluster.homes(0, 0, "h")[..] else { panic!("three homes") };
     let fallback = (0..4).find(|at| ![first, second, third].contains(at)).unwrap();
     let mut connection = cluster.connect(first);

@@ -85,7 +85,7 @@ fn a_write_is_refused_without_a_majority_even_if_plain_writes_succeed() {
     cluster.wait_until_reachable(0, &[0]);
     check(
         &mut connection,
-        &[("SETNX plain v", ":1"), ("XADD s * a 2", "-NOREPLICAS …"), ("XTRIM s MAXLEN 0", "-NOREPLICAS …")],
+        &[("SETNX plain v", ":1"), ("XADD s * a 2", "-UNAVAILABLE …"), ("XTRIM s MAXLEN 0", "-UNAVAILABLE …")],
     );
     assert_eq!(connection.run("XRANGE s - +"), before);
 }

@@ -69,7 +69,7 @@ fn server_state_reflects_the_earlier_commands_of_a_batch() {
     let cluster = Cluster::single(&[("enable-debug-command", "yes")]);
     let sequence = [
         "SET a 1",
-        "INFO keyspace",
+        "DBSIZE",
         "CONFIG RESETSTAT",
         "GET a",
         "GET a",
@@ -86,7 +86,7 @@ fn server_state_reflects_the_earlier_commands_of_a_batch() {
         let requests: Vec<Vec<u8>> = sequence.iter().map(|line| request(&words(line))).collect();
         let replies = send(&mut connection, way, &requests);
         let text = |at: usize| replies[at].text();
-        assert!(text(1).contains("db0:keys=1,"), "{way:?}: {}", text(1));
+        assert_eq!(replies[1].integer(), 1, "{way:?}");
         assert!(text(5).contains("cmdstat_get:calls=2,") && !text(5).contains("cmdstat_set:"), "{way:?}: {}", text(5));
         assert_eq!(replies[6].items()[1].to_string(), "[\"1\"]", "{way:?}");
         assert_eq!(text(9), "soon", "{way:?}");
@@ -145,12 +145,10 @@ fn complaint(sequence: &[Request], protocol: u8, server: Server, redis: Option<S
     {
         return Some(format!("unlike Redis, {difference}"));
     }
-    // Commands that scan the store do not see the writes of a transaction that has to use a workspace.
-    let has = |prefixes: &str| {
-        sequence.iter().any(|request| prefixes.split(' ').any(|prefix| request.row.name.starts_with(prefix)))
-    };
-    let is_blind = has("eval fcall x bl br bz") && has("keys scan randomkey dbsize info debug cluster");
-    [Way::OneWrite, Way::Multi, Way::PartlyMulti].into_iter().take(if is_blind { 1 } else { 3 }).find_map(|way| {
+    let has = |names: &[&str]| sequence.iter().any(|request| names.contains(&request.row.name));
+    // `EXEC` refuses these, because it could not undo them.
+    let is_refused = has(&["swapdb", "dyn.set", "dyn.del", "dyn.restore"]);
+    [Way::OneWrite, Way::Multi, Way::PartlyMulti].into_iter().take(if is_refused { 1 } else { 3 }).find_map(|way| {
         let difference = difference(sequence, &right, &server.run(way, sequence, protocol));
         difference.map(|difference| format!("{way:?} and not one by one: {difference}"))
     })

@@ -97,7 +97,7 @@ fn clients_wait_in_order_and_leave_without_taking_anything() {
 }
 
 #[test]
-fn a_blocked_client_survives_a_join_and_a_dead_node_and_times_out_without_a_majority() {
+fn a_blocked_client_survives_a_join_and_a_dead_node_and_is_closed_without_a_majority() {
     let mut cluster = Cluster::start(3, &[]);
     cluster.set_policy(0, 0, "SLOPPY no");
     let mut workers: Vec<Connection> =
@@ -114,7 +114,8 @@ fn a_blocked_client_survives_a_join_and_a_dead_node_and_times_out_without_a_majo
     }
     cluster.nodes[2].kill9();
     cluster.nodes[3].kill9();
-    assert_eq!(workers[0].run("BLPOP k0 0.3").to_string(), "nil");
+    workers[0].send(&["BLPOP", "k0", "0.3"]).unwrap();
+    assert_eq!(workers[0].receive().unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
 }
 
 /// The node is killed while its workers are busy, so some pops have committed but their replies have not been sent.

@@ -193,9 +193,11 @@ fn the_view_allows_one_slot_per_request_and_one_database() {
     ] {
         assert_eq!(view.run(line).to_string(), wanted, "{line}");
     }
-    let inside = ["MULTI", "SWAPDB 0 1", "MOVE {a}1 1", "COPY {a}1 {a}2 DB 1", "SET {a}1 x"];
+    let [.., swapped] = view.run_lines(["MULTI", "SWAPDB 0 1", "EXEC"]);
+    assert_eq!(swapped.to_string(), "[-ERR SWAPDB is not allowed in cluster mode]");
+    let inside = ["MULTI", "MOVE {a}1 1", "COPY {a}1 {a}2 DB 1", "SET {a}1 x"];
     assert!(inside.iter().all(|line| !view.run(line).is_error()), "queued like others");
-    let refused = "[-ERR SWAPDB is not allowed in cluster mode, -ERR MOVE is not allowed in cluster mode, \
+    let refused = "[-ERR MOVE is not allowed in cluster mode, \
                    -ERR Copying to another database is not allowed in cluster mode, +OK]";
     assert_eq!(view.run("EXEC").to_string(), refused);
     assert_eq!(plain.run("SELECT 1").to_string(), "+OK");

@@ -121,7 +121,7 @@ fn only_one_client_creates_a_field_with_fnx() {
 }
 
 #[test]
-fn only_an_unconditional_hsetex_succeeds_without_a_home_node() {
+fn hsetex_is_refused_without_a_home_node() {
     let cluster = Cluster::start_linked(5, &[], 2);
     let homes = cluster.homes(0, 0, "h");
     let others: Vec<usize> = (0..5).filter(|node| !homes.contains(node)).collect();
@@ -129,14 +129,13 @@ fn only_an_unconditional_hsetex_succeeds_without_a_home_node() {
     home.done("HSETEX h FNX EXAT 4000000000 FIELDS 1 lock first");
     cluster.links().cut(&homes, &others);
     others.iter().for_each(|node| cluster.wait_until_reachable(*node, &others));
-    for option in ["FNX", "NX", "KEEPTTL", "PXAT 1"] {
+    for option in ["FNX", "NX", "KEEPTTL", "PXAT 1", "EXAT 5000000000"] {
         let reply = isolated.run(&format!("HSETEX h {option} FIELDS 1 lock second"));
         assert!(reply.is_error(), "{option}: {reply}");
     }
-    isolated.done("HSETEX h EXAT 5000000000 FIELDS 1 added 1");
     cluster.links().heal(&homes, &others);
-    wait::until("the home nodes have the added field", 60, || {
-        home.run("HEXPIRETIME h FIELDS 2 lock added").to_string() == "[:4000000000, :5000000000]"
+    wait::until("the node reads the unchanged deadline", 60, || {
+        isolated.run("HEXPIRETIME h FIELDS 1 lock").to_string() == "[:4000000000]"
     });
     assert_eq!(home.done("HGET h lock").text(), "first");
 }

@@ -179,7 +179,7 @@ fn listing_keys_fails_when_no_home_node_of_a_range_answers() {
             page = connection.run(&format!("SCAN {} COUNT 100", page.items()[0].text()));
         }
         for reply in [page, connection.run("KEYS *"), connection.run("DBSIZE"), empty.run("RANDOMKEY")] {
-            assert!(reply.is_error() && reply.error().starts_with("NOREPLICAS "), "noticed: {is_noticed}: {reply}");
+            assert!(reply.is_error() && reply.error().starts_with("UNAVAILABLE "), "noticed: {is_noticed}: {reply}");
         }
     }
 }

@@ -122,12 +122,13 @@ fn a_swap_takes_effect_between_the_commands_of_one_pipeline() {
             ("SET k one", "+OK"),
             ("SWAPDB 1 0", "+OK"),
             ("GET k", "\"zero\""),
+            ("SET k 0", "+OK"),
             ("MULTI", "+OK"),
-            ("SET k 0", "+QUEUED"),
+            ("GET k", "+QUEUED"),
             ("SWAPDB 0 1", "+QUEUED"),
             ("GET k", "+QUEUED"),
-            ("INCRBY new 7", "+QUEUED"),
-            ("EXEC", "[+OK, +OK, \"one\", :7]"),
+            ("EXEC", "[\"0\", +OK, \"one\"]"),
+            ("INCRBY new 7", ":7"),
             ("MGET k new", "[\"one\", \"7\"]"),
             ("SELECT 1", "+OK"),
             ("MGET k new", "[\"0\", nil]"),
@@ -186,11 +187,12 @@ fn a_swap_triggers_watch_in_both_databases() {
     assert_eq!(after(&["SELECT 1", "SET gone v", "DEL gone", "SELECT 0"], "gone", &["0 1"]), ran, "it was deleted");
 }
 
-/// Both sides of a partition accept a swap. After it heals, all nodes apply both swaps in the same order.
+/// Both sides of a partition accept a swap of best-effort databases. After it heals, all nodes apply both in the same order.
 #[test]
 fn swaps_on_both_sides_of_a_partition_both_take_effect() {
     let Some(cluster) = Cluster::start_in_namespaces(3, &[]) else { return };
     let network = cluster.network.as_ref().expect("the cluster has a simulated network");
+    (0..3).for_each(|database| cluster.set_policy(0, database, "BEST-EFFORT yes"));
     mark(&cluster, 3);
     let apart = |swaps: &dyn Fn()| {
         network.cut(&[2], &[0, 1]);
@@ -256,10 +258,8 @@ fn a_node_that_cannot_save_the_swap_is_named() {
             there.error().starts_with("NOQUORUM the swap is not complete: the change is saved on this node"),
             "{there}"
         );
-        assert_eq!(
-            [0, 1, 2].map(|at| order(&cluster.nodes[at], 2)),
-            [[1, 0], [1, 0], [0, 1]].map(|it| Some(it.to_vec()))
-        );
+        let orders = [0, 1, 2].map(|at| order(&cluster.nodes[at], 2));
+        assert_eq!(orders, [Some(vec![1, 0]), Some(vec![1, 0]), None], "no node serves the old order");
         let here = cluster.connect(2).run("SWAPDB 0 1");
         assert!(
             here.error().starts_with("ERR nothing was swapped: ") && here.error().contains("nothing changed"),

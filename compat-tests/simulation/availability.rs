@@ -2,8 +2,8 @@
 //!
 //! - A few keys are stored at all their home nodes before the first fault, and are never deleted. A command on one of
 //!   them may fail, but must never treat the key as absent.
-//! - With sloppy quorums, a write that merges must succeed on every side of a network partition that has W nodes. The
-//!   other checkers verify that it survives the heal.
+//! - With sloppy quorums, `DYN.SET` must succeed on every side of a network partition that has W nodes, and a Redis write on
+//!   a side that lacks only one node. The other checkers verify that it survives the heal.
 
 use crate::faults::{Fault, Plan, Planned};
 use crate::harness::resp::Value;
@@ -38,6 +38,8 @@ const W: usize = 2;
 /// A write that merges, and its result.
 #[derive(Debug)]
 pub struct MergingWrite {
+    /// Whether it is a `DYN.SET`, for which fallback nodes count.
+    pub is_dynamo: bool,
     /// The node that received the write.
     pub node: usize,
     /// When the write began and ended, in milliseconds from the start of the clients.
@@ -69,7 +71,8 @@ fn flatten(reply: &Value) -> String {
     }
 }
 
-/// Whether a write ran entirely within a network partition that the nodes had detected, on a side with W running nodes.
+/// Whether a write ran entirely within a network partition that the nodes had detected, on a side with enough running nodes.
+/// `DYN.SET` needs any W of them, and a Redis command needs a majority of every key's home nodes.
 pub fn must_succeed(plan: &Plan, write: &MergingWrite) -> bool {
     let (from_ms, to_ms) = write.time_ms;
     let is_detected =
@@ -85,10 +88,11 @@ pub fn must_succeed(plan: &Plan, write: &MergingWrite) -> bool {
                 && from_ms < planned.until_ms + DETECTION_MS
         })
     };
+    let needed = if write.is_dynamo { W } else { W.max(plan.nodes - 1) };
     // A ring change alters the number of nodes on each side, or the number that a write needs.
     plan.sloppy
         && plan.moves.is_empty()
-        && side.is_some_and(|mut side| side.clone().count() >= W && !side.any(was_down))
+        && side.is_some_and(|mut side| side.clone().count() >= needed && !side.any(was_down))
 }
 
 /// Describes every write that failed although it had to succeed.

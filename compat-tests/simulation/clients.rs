@@ -469,7 +469,8 @@ impl Client {
             let has_succeeded = matches!(&result, Ok(Ok(reply)) if !reply.is_error());
             let error = (!has_succeeded).then(|| format!("{words:?}: {result:?}"));
             let time_ms = (from_ms, now_ms() - self.start_ms);
-            self.history.merging_writes.borrow_mut().push(MergingWrite { node, time_ms, error });
+            let is_dynamo = words[0] == "DYN.SET";
+            self.history.merging_writes.borrow_mut().push(MergingWrite { is_dynamo, node, time_ms, error });
         }
         match result {
             Ok(Ok(reply)) => {

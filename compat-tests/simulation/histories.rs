@@ -128,7 +128,7 @@ fn a_read_outlasts_the_collection_of_a_tombstone() -> Result<(), String> {
 
 /// With N = 1, the hinted copies at the fallback nodes are the only copies while the home node is down.
 fn hinted_copies_are_the_only_copies() -> Result<(), String> {
-    let mut run = three(&[("n", "1"), ("r", "1"), ("w", "1"), ("sloppy", "yes")])?;
+    let mut run = three(&[("n", "1"), ("r", "1"), ("w", "1"), ("sloppy", "yes"), ("best-effort", "yes")])?;
     let away = 2;
     let down = Fault::Down(away, End::Stopped);
     run.begin(&down);

@@ -388,7 +388,7 @@ fn a_write_outlasts_its_ring() -> Result<(), String> {
 /// An old home node has missed a write. It can reach only a new home node, which has also missed it and has copied
 /// nothing.
 fn an_old_home_reads_with_one_that_has_copied_nothing() -> Result<(), String> {
-    let (mut run, heavy) = (filled(5, &[("sloppy", "yes")])?, 0);
+    let (mut run, heavy) = (filled(5, &[("sloppy", "yes"), ("best-effort", "yes")])?, 0);
     let leaves = |place: &Place| {
         place.old.iter().copied().find(|home| !place.new.contains(home)).map(|reader| (place.clone(), reader))
     };
@@ -590,7 +590,7 @@ fn a_former_home_reaches_the_homes_and_too_few_others() -> Result<(), String> {
 
 /// A node that has left the ring is cut off with one other node. Any copy that it accepted now would leave with it.
 fn a_node_receives_a_write_after_leaving() -> Result<(), String> {
-    let (mut run, leaver) = (filled(5, &[("sloppy", "yes")])?, 0);
+    let (mut run, leaver) = (filled(5, &[("sloppy", "yes"), ("best-effort", "yes")])?, 0);
     let places = places(&run, leaver, RequestedPosition::None);
     let Some(place) = places.first().cloned() else { return no_such_key() };
     let leaving = id(&run, leaver).to_string();
@@ -720,7 +720,7 @@ fn two_of_four_nodes_are_forgotten_with_strict_quorums() -> Result<(), String> {
 
 /// Half of the keys have one home node left. Their fallback node is a home node of the next ring, and is still copying.
 fn requests_succeed_while_two_of_four_nodes_are_forgotten(sloppy: &'static str) -> Result<(), String> {
-    let mut run = filled(4, &[("sloppy", sloppy)])?;
+    let mut run = filled(4, &[("sloppy", sloppy), ("best-effort", "yes")])?;
     run.pass(500)?;
     let forget = destroy(&mut run, &[2, 3])?;
     (0..2).try_for_each(|node| run.ask(node, &["DYN.BACKGROUND", "PAUSE", "transfer"]).map(drop))?;

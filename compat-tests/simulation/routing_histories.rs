@@ -50,6 +50,8 @@ fn the_executor_dies_before_its_response_arrives() -> Result<(), String> {
 fn a_counter_is_overwritten_while_its_lost_increment_is_recovered() -> Result<(), String> {
     for delay_ms in [70, 105, 140] {
         let mut run = cluster(4)?;
+        // Only there does an increment change a counter.
+        run.set_option("0", "BEST-EFFORT", "yes")?;
         let nodes = run.preference_list("k");
         count(&mut run, nodes[3], &["INCR k"])?;
         let increment = run.send(nodes[3], &["INCR", "k"]);

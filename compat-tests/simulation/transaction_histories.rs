@@ -25,7 +25,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::LocksAtOneHome, the_other_homes_are_locked_for_a_stalled_group),
     (Mutation::LocksSkipSlowHomes, plain_writes_at_a_distant_home),
     (Mutation::PlainWriteIgnoresLock, plain_writes_between_the_lock_and_the_vote),
-    (Mutation::StrictWriteOvertakes, waiting::the_acceptors_fail_but_another_key_keeps_its_home_nodes),
+    (Mutation::StrictCommandOvertakes, waiting::the_acceptors_fail_but_another_key_keeps_its_home_nodes),
     (Mutation::PlainReadIgnoresLock, reads_while_the_writes_are_on_their_way),
     (Mutation::LocksNotLogged, the_executor_dies_with_the_only_vote_and_the_acceptor_restarts),
     (Mutation::VotesNotLogged, the_executor_dies_with_the_only_copy_and_the_acceptor_restarts),
@@ -253,10 +253,10 @@ fn the_executor_dies_with_the_only_copy_of_a_plain_write() -> Result<(), String>
 }
 
 /// The executor and a fallback node are cut off before the executor learns that its transaction has committed. Their
-/// side has no majority to decide the transaction, so a plain write proceeds there. Both writes must survive when the
-/// partition heals.
+/// side has no majority to decide the transaction, so a best-effort write proceeds there. Both writes must survive when
+/// the partition heals.
 fn a_plain_write_overtakes_an_undecided_transaction() -> Result<(), String> {
-    let mut script = Script::new(4, &[])?;
+    let mut script = Script::new(4, &[("best-effort", "yes")])?;
     let [first, second, third, fallback] = script.run.preference_list(LIST[0])[..] else { unreachable!("four nodes") };
     script.send(first, LIST, (true, true));
     script.await_last()?;

@@ -154,6 +154,7 @@ fn fallback_nodes_drop_the_expired_values_of_a_full_node_and_all_nodes_name_it()
 #[test]
 fn a_session_that_the_minority_has_extended_survives_while_newer_ones_free_their_space() {
     let cluster = Cluster::start_linked(5, &[("maxmemory-policy", "allkeys-lru"), ("maxdisk", "1gb")], 0);
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     let homes = cluster.homes(0, 0, "{a}");
     let others: Vec<usize> = (0..5).filter(|at| !homes.contains(at)).collect();
     let (majority, minority) = ([homes[0], homes[1], others[0]], [homes[2], others[1]]);

@@ -193,7 +193,7 @@ fn runaway_scripts_share_one_memory_budget_and_change_nothing() {
             .for_each(|(client, at)| client.send(&["EVAL", script, "0", &format!("{at}")]).unwrap());
         for client in &mut clients {
             let reply = client.receive().unwrap();
-            assert!(reply.error().contains("memory limit") && reply.error().contains("nothing was changed"), "{reply}");
+            assert!(reply.error().contains("memory") && reply.error().contains("nothing was changed"), "{reply}");
         }
         assert!(cluster.nodes[0].peak_kib() < 256 << 10, "{} KiB after {script}", cluster.nodes[0].peak_kib());
     }
@@ -217,9 +217,9 @@ fn heavy_plain_commands_run_as_transactions_through_any_node() {
         (homes[1], "LTRIM l 20000 -1", "+OK", true),
         (outsider, "LTRIM l 20000 -1", "+OK", true),
     ] {
-        let (before, words) = (info::total(&cluster, "transactions"), command.split(' ').collect::<Vec<_>>());
+        let (before, words) = (info::total(&cluster, "route_heavy_batches"), command.split(' ').collect::<Vec<_>>());
         assert_eq!(beside_a_writer(&cluster, &mut cluster.connect(at), &words).to_string(), reply, "{command}");
-        assert_eq!(info::total(&cluster, "transactions") > before, is_heavy, "{command}");
+        assert_eq!(info::total(&cluster, "route_heavy_batches") > before, is_heavy, "{command}");
     }
     let mut pipeline = cluster.connect(outsider);
     pipeline.write(b"LLEN l\r\nLTRIM l 20000 -1\r\nLLEN l\r\nPERSIST l\r\n").unwrap();

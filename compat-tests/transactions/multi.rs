@@ -207,9 +207,9 @@ fn a_missed_quorum_aborts_a_transaction_unless_it_runs_as_plain_commands() {
     }
     cluster.wait_until_reachable(0, &[0]);
     let got = replies(&mut connection, &["MULTI", "SET l 1", "EXEC"]);
-    let start = "-EXECABORT Transaction discarded because of: NOREPLICAS Not enough good replicas";
+    let start = "-EXECABORT Transaction discarded because of: UNAVAILABLE Not enough good replicas";
     assert!(got[2].starts_with(start) && got[2].contains("nothing was changed"), "{}", got[2]);
-    assert!(connection.run("WATCH k").to_string().starts_with("-NOREPLICAS "));
+    assert!(connection.run("WATCH k").to_string().starts_with("-UNAVAILABLE "));
     let got = replies(&mut connection, &["MULTI", "SET l 1", "EXEC"]);
     assert!(got[2].starts_with("-EXECABORT "), "{}", got[2]);
 

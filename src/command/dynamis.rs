@@ -310,8 +310,8 @@ mod tests {
         let found = object(&[(1, Some("a"), None)]);
         let (read, _) = put(after_read(del_step(""), found.clone()));
         assert!(matches!(read.basis, Basis::Given(context) if *context == found.context));
-        let (local, _) = put(feed(del_step(""), [Outcome::Failed(Failure::ReadShort { answered: 1, needed: 2 })]));
-        assert!(matches!(local.basis, Basis::Local) && local.value.is_none());
+        let short = Failure::ReadShort { answered: 1, needed: 2 };
+        assert_eq!(replies(feed(del_step(""), [Outcome::Failed(short.clone())])), failure::reply(short));
         let (given, w) = put(del_step("w 2 context TOKEN"));
         assert!(matches!(given.basis, Basis::Given(context) if *context == seen()) && given.value.is_none());
         assert_eq!(w, Some(2));

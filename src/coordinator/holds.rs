@@ -14,6 +14,8 @@ use crate::domain::causality::NodeTag;
 use crate::dynamo::message::hold::{Held, Request, Response, Step};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::decode;
+use crate::membership::NotDone;
+use crate::membership::resets::ResetDigest;
 use crate::membership::view::{Node, View};
 use crate::peer::handshake::Level;
 use crate::peer::link::Link;
@@ -44,6 +46,8 @@ pub struct Hold {
     nodes: Vec<NodeTag>,
     /// The links of the other nodes that were asked.
     links: Vec<Arc<Link>>,
+    /// The resets that this node knew at the start.
+    resets: ResetDigest,
     is_released: AtomicBool,
 }
 
@@ -101,6 +105,7 @@ impl Hold {
             held,
             nodes,
             links: Vec::new(),
+            resets: participant.peers.membership.resets.digest(),
             is_released: false.into(),
         }
     }
@@ -200,6 +205,17 @@ impl Hold {
     fn send(&self, step: Step) {
         let body = self.request(step).body();
         self.links.iter().for_each(|link| link.call(body.clone(), 2 * self.silence_max(), Box::new(drop)));
+    }
+
+    /// The outcome of a reset during this hold. A node that takes no part need not confirm it, because the others refuse that
+    /// node's commands until it knows of the reset.
+    pub(super) fn judge(&self, outcome: Result<(), NotDone>) -> Result<(), NotDone> {
+        let resets = &self.participant.peers.membership.resets;
+        let is_known = resets.digest() != self.resets && !self.nodes.iter().any(|node| resets.is_unaware(*node));
+        match outcome {
+            Err(NotDone::NotEverywhere(_)) if is_known => Ok(()),
+            outcome => outcome,
+        }
     }
 
     /// Whether no node reports that a hold of commands has expired, which it does if this node was paused.

@@ -48,7 +48,7 @@ impl Coordinator {
     #[inline]
     pub(super) fn may_overtake(&self, view: &View, operation: &Operation) -> bool {
         let policy = self.policy_for(view, operation);
-        policy.sloppy || !policy.uses_majorities() || is_broken(Mutation::StrictWriteOvertakes)
+        policy.sloppy || !policy.uses_majorities() || is_broken(Mutation::StrictCommandOvertakes)
     }
 
     /// Whether a command has to delete an expired value before it may treat the value as absent. Where no single

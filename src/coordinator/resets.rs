@@ -114,7 +114,7 @@ impl Coordinator {
         if !hold.is_intact().await {
             return Err(Failure::Aborted.into());
         }
-        let flushed = self.membership().flush(line).await;
+        let flushed = hold.judge(self.membership().flush(line).await);
         self.invalidate(databases).await;
         drop(hold);
         flushed?;
@@ -172,11 +172,14 @@ impl Coordinator {
         second: u8,
     ) -> Result<(), NotReset> {
         let databases = 1 << self.databases().stored(first) | 1 << self.databases().stored(second);
-        let _hold = match caller.transaction() {
+        let hold = match caller.transaction() {
             Some(_) => None,
             None => Some(self.hold_for_reset(databases).await?),
         };
-        let swapped = self.membership().swap_databases(first, second).await;
+        let mut swapped = self.membership().swap_databases(first, second).await;
+        if let Some(hold) = &hold {
+            swapped = hold.judge(swapped);
+        }
         self.invalidate(databases).await;
         Ok(swapped?)
     }

@@ -142,7 +142,7 @@ mutations! {
     /// A plain write does not wait for a transaction.
     PlainWriteIgnoresLock,
     /// A Redis command goes ahead of a transaction that no majority can decide.
-    StrictWriteOvertakes,
+    StrictCommandOvertakes,
     /// A plain read does not wait for a transaction.
     PlainReadIgnoresLock,
     /// A restarted node has forgotten its locks.

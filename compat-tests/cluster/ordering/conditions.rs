@@ -42,7 +42,7 @@ fn exactly_one_of_several_racing_conditional_writes_succeeds() {
     }
 }
 
-/// The smaller side has the keys' first home node and a fallback node, which is enough for a plain write.
+/// The smaller side has the keys' first home node and a fallback node, which is enough only for a `DYN.*` write.
 #[test]
 fn only_the_side_with_a_majority_accepts_conditional_writes() {
     let cluster = Cluster::start_linked(5, &[], 0);
@@ -51,14 +51,15 @@ fn only_the_side_with_a_majority_accepts_conditional_writes() {
     let (mut minority, mut majority) = (cluster.connect(homes[0]), cluster.connect(homes[1]));
     for (line, success) in &rows {
         let [alone, _, _, queued] = minority.run_lines([line.as_str(), "MULTI", line.as_str(), "EXEC"]);
-        let is_refused = |reply: &Value| reply.is_error() && reply.error().contains("NOREPLICAS");
+        let is_refused = |reply: &Value| reply.is_error() && reply.error().contains("UNAVAILABLE");
         assert!(is_refused(&alone) && is_refused(&queued), "{line} returned {alone} and {queued}");
         assert_eq!(majority.run(line).to_string(), *success, "{line}");
     }
-    check(&mut minority, &[("MSETEX 2 {k}x 1 {k}y 2 EX 999", ":1")]);
+    check(&mut minority, &[("MSETEX 2 {k}x 1 {k}y 2 EX 999", "-UNAVAILABLE …")]);
+    minority.done("DYN.SET {k}x 3");
     heal(&cluster);
     for (line, success) in &rows {
         assert!(!fits(&minority.done(line), success), "{line} succeeded twice");
     }
-    check(&mut majority, &[("DYN.QUORUM R 3", "*"), ("MGET {k}x {k}y", r#"["1", "2"]"#)]);
+    check(&mut majority, &[("DYN.QUORUM R 3", "*"), ("MGET {k}x {k}y", r#"["3", nil]"#)]);
 }

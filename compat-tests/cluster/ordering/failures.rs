@@ -1,4 +1,4 @@
-//! During a failure, a node refuses what it cannot know or isolate, and still accepts the writes that merge.
+//! During a failure, a node refuses what it cannot know or isolate, unless the database is best-effort.
 
 use super::{others, race};
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
@@ -8,7 +8,7 @@ use crate::harness::{info, wait};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-const REFUSED: &str = "-NOREPLICAS …";
+const REFUSED: &str = "-UNAVAILABLE …";
 /// Every key with the hash tag `{k}` has the same home nodes.
 const FILL: &[Row] = &[("SET {k}lock first NX", "+OK"), ("SET {k}counter 1000", "+OK"), ("RPUSH {k}list a", ":1")];
 const UNCHANGED: &[Row] =
@@ -51,7 +51,7 @@ pub(super) fn heal(cluster: &Cluster) {
 }
 
 fn is_refused(reply: &Value) -> bool {
-    fits(reply, REFUSED) || fits(reply, "-EXECABORT …") && reply.error().contains("NOREPLICAS")
+    fits(reply, REFUSED) || fits(reply, "-EXECABORT …") && reply.error().contains("UNAVAILABLE")
 }
 
 #[test]
@@ -100,8 +100,9 @@ fn exactly_one_of_two_separated_zones_grants_a_lock() {
 }
 
 #[test]
-fn writes_that_merge_succeed_on_both_sides_of_a_partition() {
+fn best_effort_writes_merge_after_a_partition() {
     let (cluster, homes, fallbacks) = filled_cluster();
+    cluster.set_policy(0, 0, "BEST-EFFORT yes");
     // The smaller side has none, one or two of these keys' home nodes. Not every ring has each case.
     let mut tags: Vec<String> = (0..50).map(|number| format!("{{{number}}}")).chain(["{k}".to_owned()]).collect();
     let homes_cut_off = |tag: &str| cluster.homes(0, 0, tag).iter().filter(|home| fallbacks.contains(home)).count();
@@ -178,24 +179,21 @@ fn with_a_lone_home_node(best_effort: &str) -> (Cluster, [usize; 2], usize) {
 }
 
 #[test]
-fn a_lone_home_node_refuses_edits_but_serves_reads_and_writes_that_merge() {
+fn a_lone_home_node_refuses_all_redis_commands() {
     let (cluster, minority, other) = with_a_lone_home_node("auto");
-    let refused: Vec<Row> = EDITS.iter().map(|(edit, _)| (*edit, REFUSED)).collect();
+    let writes = [("SET {k}string value", "+OK"), ("HSET {k}hash a 1", ":1"), ("INCR {k}counter", ":1001")];
+    let commands = [UNCHANGED, EDITS, &writes].concat();
+    let refused: Vec<Row> = commands.iter().map(|(command, _)| (*command, REFUSED)).collect();
     for node in minority {
-        check(&mut cluster.connect(node), &[&refused, UNCHANGED].concat());
-    }
-    for node in [minority[0], minority[1], other] {
-        for line in ["SET {k}string value", &format!("HSET {{k}}hash {node} 1"), "INCR {k}counter"] {
-            cluster.connect(node).done(line);
-        }
+        check(&mut cluster.connect(node), &refused);
     }
     let mut connection = cluster.connect(other);
-    check(&mut connection, EDITS);
+    check(&mut connection, &commands);
     heal(&cluster);
     connection.done("DYN.QUORUM R 3");
     check(
         &mut connection,
-        &[("GET {k}counter", r#""1003""#), ("HLEN {k}hash", ":3"), ("JSON.GET {k}document", r#""[2,3]""#)],
+        &[("GET {k}counter", r#""1001""#), ("HLEN {k}hash", ":1"), ("JSON.GET {k}document", r#""[2,3]""#)],
     );
 }
 

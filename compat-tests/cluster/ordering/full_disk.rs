@@ -1,4 +1,4 @@
-//! A node with a full disk cannot catch up with the other home nodes, which must not make any read fail.
+//! A node with a full disk cannot catch up with the other home nodes, which alone must not make any read fail.
 
 use crate::harness::cluster::{Cluster, VIEW_SECONDS};
 use crate::harness::table::{Row, check};
@@ -38,8 +38,12 @@ fn every_node_reads_a_large_hash_whose_first_home_node_is_full_and_behind() {
     writer.done("HSET k missed new");
     read_at_every_node(&cluster);
 
-    // The full node now has to be part of every quorum.
+    // The full node now has to be part of every quorum, so no read can make sure that a majority has the write.
     cluster.nodes[homes[2]].sigterm();
+    for node in cluster.nodes.iter().filter(|node| node.runs()) {
+        check(&mut node.connect(), &[("HGET k missed", "-UNAVAILABLE …")]);
+    }
+    cluster.set_policy(homes[1], 0, "BEST-EFFORT yes");
     read_at_every_node(&cluster);
 
     // No node with a copy can store anything now.

@@ -209,7 +209,7 @@ fn stream_writes_have_one_order_and_need_the_first_region() {
     for add in ADDS {
         first.done(add);
         let reply = second.run(add);
-        assert!(reply.is_error() && reply.error().contains("NOREPLICAS"), "{add}: {reply}");
+        assert!(reply.is_error() && reply.error().contains("UNAVAILABLE"), "{add}: {reply}");
     }
     check(&mut second, &[("XLEN log", ":15")]);
     world.set_cut(1, false);
@@ -239,7 +239,7 @@ fn a_transaction_that_also_uses_an_exact_database_needs_its_majority() {
     world.cut_and_wait();
     assert_eq!(order(0).to_string(), "[:16, +OK, :16]");
     let refusal = order(3);
-    assert!(refusal.error().contains("NOREPLICAS"), "{refusal}");
+    assert!(refusal.error().contains("UNAVAILABLE"), "{refusal}");
     // The refused transaction has neither changed the local key nor left it locked.
     check(&mut world.cluster.connect(4), &[("INCR orders", ":16")]);
     world.set_cut(1, false);

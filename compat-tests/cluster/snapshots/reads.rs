@@ -53,7 +53,7 @@ fn later_writes_flushes_swaps_and_a_restart_do_not_change_a_snapshot() {
 
         restarted.done(&format!("DYN.SNAPSHOT RELEASE {id}"));
         assert!(contents(&mut restarted).is_empty());
-        assert!(connection.run("DYN.DUMP blob").error().starts_with("NOREPLICAS"));
+        assert!(connection.run("DYN.DUMP blob").error().starts_with("UNAVAILABLE"));
         assert!(connection.run(&format!("DYN.SNAPSHOT USE {id}")).error().starts_with("NOSNAPSHOT"));
     }
 }

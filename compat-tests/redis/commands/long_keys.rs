@@ -81,8 +81,9 @@ fn keys_that_are_too_long_are_answered() {
         }
         assert_eq!(ask(connection, "WATCH L", bytes), "+OK");
         assert_eq!(connection.run("MULTI").to_string(), "+OK");
-        ROWS.iter().for_each(|(row, _)| assert_eq!(ask(connection, row, bytes), "+QUEUED", "{row}"));
-        let wanted: Vec<&str> = ROWS.iter().map(|(_, wanted)| *wanted).collect();
+        let queued = ROWS.iter().filter(|(row, _)| !row.starts_with("DYN.SET") && !row.starts_with("DYN.DEL"));
+        queued.clone().for_each(|(row, _)| assert_eq!(ask(connection, row, bytes), "+QUEUED", "{row}"));
+        let wanted: Vec<&str> = queued.map(|(_, wanted)| *wanted).collect();
         assert_eq!(connection.run("EXEC").to_string(), format!("[{}]", wanted.join(", ")), "{bytes} bytes");
     }
     let explained = cluster.connect(0).ask(&words("DYN.EXPLAIN L", 70_000));

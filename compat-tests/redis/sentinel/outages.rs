@@ -123,5 +123,5 @@ fn a_node_that_is_cut_off_closes_connections_instead_of_returning_errors() {
     // The node has a quorum, so another node would return the same error.
     cluster.nodes[third].kill9();
     cluster.wait_until_reachable(alone, &[alone, master]);
-    assert!(operator.run("DYN.GET k R 3").error().starts_with("NOREPLICAS "));
+    assert!(operator.run("DYN.GET k R 3").error().starts_with("UNAVAILABLE "));
 }

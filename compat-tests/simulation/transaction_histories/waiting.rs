@@ -78,9 +78,9 @@ fn a_transaction_does_not_wait_for_a_distant_replica() {
 
 /// An executor is cut off after the others have voted. Each side of the partition then receives a plain write.
 #[test]
-fn a_plain_write_overtakes_a_transaction_only_where_no_majority_is_left() {
+fn a_best_effort_write_overtakes_a_transaction_only_where_no_majority_is_left() {
     check(|| {
-        let mut script = Script::new(4, &[])?;
+        let mut script = Script::new(4, &[("best-effort", "yes")])?;
         let [first, second, third, fallback] = script.run.preference_list(LIST[0])[..] else {
             unreachable!("four nodes")
         };
@@ -152,9 +152,9 @@ async fn overload(mut connection: Connection, is_overloaded: Rc<Cell<bool>>) {
     }
 }
 
-/// With strict quorums, a write must not overtake an undecided transaction, whose commit could later undo it.
+/// A Redis command must not overtake an undecided transaction, which may have committed.
 pub fn the_acceptors_fail_but_another_key_keeps_its_home_nodes() -> Result<(), String> {
-    let mut run = Script::new(6, &[("sloppy", "no")])?.run;
+    let mut run = Script::new(6, &[])?.run;
     let homes = |key: &String| run.preference_list(key)[..3].to_vec();
     let keys = Vec::from_iter((0..30).map(|number| format!("k{number}")));
     let mut pairs = keys.iter().flat_map(|first| keys.iter().map(move |second| (first, second)));
@@ -175,8 +175,10 @@ pub fn the_acceptors_fail_but_another_key_keeps_its_home_nodes() -> Result<(), S
     let crashes = Vec::from_iter(acceptors.iter().map(|node| Fault::Down(*node, End::Crashed(0.0))));
     crashes.iter().for_each(|crash| run.begin(crash));
     run.pass(NOTICED_MS)?;
-    if run.ask(witness, &["DEL", second]).is_ok() && is_undecided(&run) {
-        return Err("DEL has overtaken a transaction that may still commit".to_owned());
+    for command in ["GET", "DEL"] {
+        if run.ask(witness, &[command, second]).is_ok() && is_undecided(&run) {
+            return Err(format!("{command} has overtaken a transaction that may still commit"));
+        }
     }
     crashes.iter().for_each(|crash| run.end(crash));
     run.pass(NOTICED_MS)?;

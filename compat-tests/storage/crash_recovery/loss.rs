@@ -26,7 +26,7 @@ fn wipe(cluster: &mut Cluster, nodes: Range<usize>) {
 }
 
 fn is_lost(reply: &Value) -> bool {
-    reply.is_error() && reply.error().starts_with("NOREPLICAS ") && reply.error().contains("DYN.ACCEPTLOSS")
+    reply.is_error() && reply.error().starts_with("UNAVAILABLE ") && reply.error().contains("DYN.ACCEPTLOSS")
 }
 
 /// Counts the keys that return their value. Every other key must return an error.

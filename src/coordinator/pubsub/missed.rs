@@ -53,9 +53,9 @@ impl PubSub {
                 view.node_of(id).is_none_or(|node| node.is_dead || (node.is_reachable() && node.responds()))
             };
             let mut missed = self.missed.lock();
-let due: BTreeMap<_, _>;
-(due, *missed) = std::mem::take(&mut *missed).into_iter().partition(is_due);
-drop(missed);
+            let due: BTreeMap<_, _>;
+            (due, *missed) = std::mem::take(&mut *missed).into_iter().partition(is_due);
+            drop(missed);
             for (id, Misses(misses)) in due {
                 let Some(link) = super::link_to(&view, &id)
                     .filter(|link| link.supports(Level::V9) && view.node_of(&id).is_some_and(|node| !node.is_dead))

@@ -6,7 +6,7 @@
 //!   during the read, a second read [confirms](Purpose::Confirm) it. A probe does not transfer a large value for this
 //!   purpose.
 //! - If a stale replica cannot store the result, [another home node](crate::dynamo::quorum::repair) gets it. If none
-//!   can, a sloppy read still answers, and a later read may then return an older state.
+//!   can, a strict read fails. A sloppy one still answers, and a later read may then return an older state.
 //! - This node's copy counts only once it is fsynced, like any other. If that takes long, the hedge asks a third node.
 //! - In a strict database, a Redis command never reports a value as expired while it is stored. The read runs again as a
 //!   transaction, which [deletes the value](crate::replica::write::expired).
@@ -285,7 +285,7 @@ impl<V: ReadValue> ReadOp<V> {
     }
 
     /// Whether the read gives a Redis command a result that no later read may miss.
-    fn is_monotonic(&self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
+    pub fn is_monotonic(&self, key: &StorageKey, ctx: &Ctx<'_>) -> bool {
         let is_redis_reply = !self.allows_fallbacks && !matches!(self.purpose, Purpose::Write(_));
         is_redis_reply
             && ctx.coordinator.is_strict(ctx.view, key.database(), self.policy)

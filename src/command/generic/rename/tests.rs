@@ -96,8 +96,9 @@ fn an_error_says_how_far_the_transfer_got() {
     let (_, _, step) = after_put(begin(two), written(7));
     let stopped = line(feed(step, [Outcome::Failed(REFUSED)]));
     assert!(
-        stopped
-            .starts_with("NOQUORUM the new key received only some of the values, and the old key is unchanged: NOREPL")
+        stopped.starts_with(
+            "NOQUORUM the new key received only some of the values, and the old key is unchanged: UNAVAIL"
+        )
     );
 
     for failure in [REFUSED, UNSURE] {

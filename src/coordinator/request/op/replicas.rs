@@ -239,7 +239,12 @@ impl Op {
     /// Returns false if the read stays here.
     fn hand_over(&mut self, ahead: u16, at: u32, ctx: &Ctx<'_>, outbound: &mut Outbound) -> bool {
         let (coordinator, peer) = (ctx.coordinator, ctx.view.node(ahead).id);
-        if self.decided || coordinator.replica.is_writable() || !coordinator.membership().has_sound_disk(peer) {
+        if self.decided || coordinator.replica.is_writable() {
+            return false;
+        }
+        // A peer that is full too may still find a majority with its own copy, which a merge in memory cannot.
+        let needs_majority = matches!(&self.state, OpState::Get(read_op) if read_op.is_monotonic(&self.key, ctx));
+        if !needs_majority && !coordinator.membership().has_sound_disk(peer) {
             return false;
         }
         let operation = match &mut self.state {
