@@ -88,7 +88,8 @@ fn server_state_reflects_the_earlier_commands_of_a_batch() {
         let text = |at: usize| replies[at].text();
         assert_eq!(replies[1].integer(), 1, "{way:?}");
         assert!(text(5).contains("cmdstat_get:calls=2,") && !text(5).contains("cmdstat_set:"), "{way:?}: {}", text(5));
-        assert_eq!(replies[6].items()[1].to_string(), "[\"1\"]", "{way:?}");
+        // A transaction stores nothing before its commit.
+        assert_eq!(replies[6].items()[1].to_string(), if way == Way::Multi { "[]" } else { "[\"1\"]" }, "{way:?}");
         assert_eq!(text(9), "soon", "{way:?}");
     }
 }
@@ -148,10 +149,17 @@ fn complaint(sequence: &[Request], protocol: u8, server: Server, redis: Option<S
     let has = |names: &[&str]| sequence.iter().any(|request| names.contains(&request.row.name));
     // `EXEC` refuses these, because it could not undo them.
     let is_refused = has(&["swapdb", "dyn.set", "dyn.del", "dyn.restore"]);
-    [Way::OneWrite, Way::Multi, Way::PartlyMulti].into_iter().take(if is_refused { 1 } else { 3 }).find_map(|way| {
-        let difference = difference(sequence, &right, &server.run(way, sequence, protocol));
-        difference.map(|difference| format!("{way:?} and not one by one: {difference}"))
-    })
+    // These describe what the node has stored, which excludes the writes of their transaction.
+    let is_blind = sequence.iter().any(|Request { row, .. }| {
+        ["info", "debug", "cluster"].iter().any(|prefix| row.name.starts_with(prefix))
+            || (row.name == "dyn.get" && row.one_node)
+    });
+    [Way::OneWrite, Way::Multi, Way::PartlyMulti].into_iter().take(if is_refused || is_blind { 1 } else { 3 }).find_map(
+        |way| {
+            let difference = difference(sequence, &right, &server.run(way, sequence, protocol));
+            difference.map(|difference| format!("{way:?} and not one by one: {difference}"))
+        },
+    )
 }
 
 /// Shrinks a failing sequence, and returns it with the description of its failure.

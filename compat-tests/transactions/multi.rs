@@ -209,7 +209,7 @@ fn a_missed_quorum_aborts_a_transaction_unless_it_runs_as_plain_commands() {
     let got = replies(&mut connection, &["MULTI", "SET l 1", "EXEC"]);
     let start = "-EXECABORT Transaction discarded because of: UNAVAILABLE Not enough good replicas";
     assert!(got[2].starts_with(start) && got[2].contains("nothing was changed"), "{}", got[2]);
-    assert!(connection.run("WATCH k").to_string().starts_with("-UNAVAILABLE "));
+    assert!(connection.run("WATCH k").to_string().starts_with("-NOREPLICAS "));
     let got = replies(&mut connection, &["MULTI", "SET l 1", "EXEC"]);
     assert!(got[2].starts_with("-EXECABORT "), "{}", got[2]);
 

@@ -172,6 +172,8 @@ impl Coordinator {
             for (expiry, has_expired) in due.iter().zip(self.have_expired(due).await) {
                 match has_expired {
                     _ if events.lock().is_announced(expiry) => continue,
+                    // The stop may have begun during the read. The next home node then publishes the event.
+                    _ if self.membership().is_leaving() => kept.push(expiry.clone()),
                     Some(true) => {
                         on_expired(expiry);
                         events.lock().mark_announced(expiry.published());
