@@ -62,7 +62,7 @@ pub mod registers;
 #[cfg(test)]
 mod tests;
 
-use crate::domain::causality::NodeId;
+use crate::domain::causality::{Hlc, NodeId, NodeTag};
 use crate::domain::key::databases::Shown;
 use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::object::flush::FlushVectors;
@@ -79,7 +79,6 @@ use crate::replica::clock::NodeClock;
 use announced_address::AnnouncedAddress;
 use arc_swap::{ArcSwap, Guard};
 use change_state::ChangeStatus;
-use flush::FlushLine;
 use parking_lot::Mutex;
 use resets::Resets;
 use ring_request::RingRequest;
@@ -252,6 +251,9 @@ pub struct Stats {
     /// The number of invalid failure detector packets.
     pub packets_refused: u64,
 }
+
+/// Stored databases and nodes, each with the timestamp up to which that node's writes to that database are deleted.
+pub type FlushLine = Vec<(u8, NodeTag, Hlc)>;
 
 /// A request to the driver.
 enum Command {

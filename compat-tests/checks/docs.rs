@@ -91,7 +91,7 @@ fn promises(page: &str) -> String {
 
 #[test]
 fn the_readme_has_the_promises_and_limits_of_the_manual() {
-    assert!(promises("README.md").contains(" 5. **"));
+    assert!(promises("README.md").contains(" 4. **"));
     assert_eq!(promises("README.md"), promises("docs/consistency.md"));
     let [readme, limits] = ["README.md", "docs/limits.md"].map(|page| read(&root().join(page)));
     for (in_readme, in_manual) in [

@@ -93,15 +93,13 @@ pub struct PubSub {
     /// Notified when a message is no longer unconfirmed.
     responded: Notify,
     recorded: Mutex<Delivered>,
-    missed: Mutex<BTreeMap<NodeId, missed::Misses>>,
-    /// Notified when `missed` has grown.
-    has_missed: Notify,
+    missed: Arc<missed::Missed>,
 }
 
 impl PubSub {
     pub(super) fn new(peers: Peers) -> Arc<PubSub> {
         let (subscribers, audience, announcer, subscribed, confirmed) = Default::default();
-        let (unconfirmed, responded, recorded, missed, has_missed) = Default::default();
+        let (unconfirmed, responded, recorded, missed) = Default::default();
         Arc::new(PubSub {
             peers,
             subscribers,
@@ -113,8 +111,12 @@ impl PubSub {
             responded,
             recorded,
             missed,
-            has_missed,
         })
+    }
+
+    /// Tells other nodes which messages they have missed, forever.
+    pub(super) async fn report_missed(&self) {
+        self.missed.report(&self.peers).await;
     }
 
     /// Connects the registry of this node's subscribers. Until then there are none. A second call changes nothing.
@@ -150,7 +152,7 @@ impl PubSub {
         for node in &view.nodes {
             let Some(link) = &node.link else { continue };
             if !node.is_reachable() {
-                self.note_missed(node.id, published, Instant::now());
+                self.missed.note(node.id, published, Instant::now());
                 continue;
             }
             if !self.audience.lock().may_want(node.id, contact(node), slot, &published.channel) {
@@ -163,7 +165,7 @@ impl PubSub {
             let done = move |response: Result<Bytes, CallError>| {
                 pubsub.confirm(id, number);
                 if response.is_err() {
-                    pubsub.note_missed(id, &header, sent);
+                    pubsub.missed.note(id, &header, sent);
                 }
                 let count = response.ok().and_then(|count| count.as_ref().try_into().ok()).map(u64::from_le_bytes);
                 if count == Some(0) {
@@ -464,7 +466,7 @@ impl PubSub {
             Err(CallError::NotSent) => answer.send(Vec::new()),
             // The message may have arrived, so the sender must not repeat it.
             Err(CallError::Lost | CallError::Late) => {
-                pubsub.note_missed(to, &published, sent);
+                pubsub.missed.note(to, &published, sent);
                 answer.send(0u64.to_le_bytes().to_vec())
             }
         };

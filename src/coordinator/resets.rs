@@ -15,9 +15,8 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{DATABASES, Partition};
 use crate::dynamo::message::hold::Held;
 use crate::dynamo::message::operation::{Failure, Outcome};
-use crate::membership::NotDone;
-use crate::membership::flush::FlushLine;
 use crate::membership::view::View;
+use crate::membership::{FlushLine, NotDone};
 use crate::runtime::env::spawn;
 use std::sync::Arc;
 

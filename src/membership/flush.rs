@@ -14,7 +14,7 @@
 use super::call::ask;
 use super::driver::Driver;
 use super::peer_table::Peer;
-use super::{Command, Membership, NotDone};
+use super::{Command, FlushLine, Membership, NotDone};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::key::DATABASES;
 use crate::dynamo::message::control::{Control, Reached, Refusal};
@@ -27,9 +27,6 @@ use tokio::task::JoinSet;
 
 /// How long a node may take to report its latest writes. The request is repeated until a silent node counts as down.
 const REACH_TIMEOUT: Duration = Duration::from_millis(700);
-
-/// Stored databases and nodes, each with the timestamp up to which that node's writes to that database are deleted.
-pub type FlushLine = Vec<(u8, NodeTag, Hlc)>;
 
 impl Membership {
     /// Draws the line above everything written so far to the given databases (bit 0 is database 0). This changes nothing.

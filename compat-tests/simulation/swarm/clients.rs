@@ -379,7 +379,7 @@ impl Clients {
         operations.retain(|operation| operation.action.form != Form::Read || disorder(operation).is_none());
         let opacity = |operation: &Operation| match operation.replies {
             None if operation.action.needs_reply() => Some(Exception::MissingReply),
-            None if terms.may_surface(operation.sent) => Some(Exception::SurfacingWrite),
+            None if !operation.action.is_read() && terms.may_surface(operation.sent) => Some(Exception::SurfacingWrite),
             _ => None,
         };
         let has_popped = |pop: &Operation| {

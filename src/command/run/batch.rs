@@ -47,11 +47,10 @@ use crate::command::script::cache::LongRun;
 use crate::command::step::{Outcomes, Step, Waiting};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{self, Entry, Found, flag};
-use crate::command::{CommandContext, ScriptCommands, Server, failure};
+use crate::command::{CommandContext, ScriptCommands, Server};
 use crate::coordinator::deliveries::Delivery;
 use crate::coordinator::request::waits::Times;
 use crate::domain::allowance::{Claim, Refused};
-use crate::domain::policy::Policy;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
@@ -194,17 +193,6 @@ pub fn may_write(session: &Session, request: &Request) -> bool {
     changes(entry) || (entry.command.runs_queue() && queued.into_iter().any(|request| writes(&request.arguments)))
 }
 
-/// See [`failure::with_extent`].
-fn finish_error(server: &Server, session: &Session, line: &mut String) {
-    failure::with_extent(line, session.port_kind == PortKind::ClusterView, || {
-        let (coordinator, database) = (&server.coordinator, session.stored());
-        let (view, policy) =
-            (coordinator.view(), coordinator.session_policy(database, (session.scope.r, session.scope.w)));
-        let policy = Policy { n: view.policy(database).n, ..policy };
-        !view.serves_any_key(coordinator.membership().for_redis(&view, database, policy))
-    });
-}
-
 /// Whether a step may write. A read-only command counts as a write if it is evaluated together with an earlier one.
 fn writes(step: &Step) -> bool {
     matches!(step, Step::Ask(operations, _) if operations.iter().any(|operation| !operation.kind.is_read()))
@@ -328,7 +316,7 @@ impl<'a, P> RequestBatch<'a, P> {
         // An error inside the reply to an `EXEC` is left alone, because other commands of that transaction may have run.
         for pending_reply in &mut self.pending[..self.asked] {
             if let Some(Reply::Error(line)) = &mut pending_reply.reply {
-                finish_error(self.server, self.session, line);
+                pending_reply::finish_error(self.server, self.session, line);
             }
         }
         let took_us = self.timings.read();

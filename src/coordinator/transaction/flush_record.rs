@@ -13,8 +13,8 @@ use crate::domain::key::{DATABASES, StorageKey};
 use crate::domain::object::Object;
 use crate::dynamo::message::operation::{Basis, Operation, OperationKind, Put};
 use crate::dynamo::message::transaction::{NewState, Write, decode, encode};
+use crate::membership::FlushLine;
 use crate::membership::NotDone;
-use crate::membership::flush::FlushLine;
 use bytes::Bytes;
 
 const NAME: &[u8] = b"\0dynamis:flush";

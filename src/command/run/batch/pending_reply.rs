@@ -7,11 +7,13 @@ use crate::command::acl::check::Denied;
 use crate::command::observe::executed::Executed;
 use crate::command::run::timings::{Reading, Timings};
 use crate::command::table::{self, Entry};
+use crate::command::{Server, failure};
 use crate::domain::allowance::Claim;
+use crate::domain::policy::Policy;
 use crate::resp::encode::Protocol;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
-use crate::session::Scope;
+use crate::session::{PortKind, Scope, Session};
 use smallvec::SmallVec;
 
 /// A reply and how to write it.
@@ -22,6 +24,17 @@ pub struct ClientReply {
     pub protocol: Protocol,
     /// The number of items from the [push queue](crate::session::push_queue) that must be sent before this reply.
     pub after: u64,
+}
+
+/// See [`failure::with_extent`].
+pub(super) fn finish_error(server: &Server, session: &Session, line: &mut String) {
+    failure::with_extent(line, session.port_kind == PortKind::ClusterView, || {
+        let (coordinator, database) = (&server.coordinator, session.stored());
+        let (view, policy) =
+            (coordinator.view(), coordinator.session_policy(database, (session.scope.r, session.scope.w)));
+        let policy = Policy { n: view.policy(database).n, ..policy };
+        !view.serves_any_key(coordinator.membership().for_redis(&view, database, policy))
+    });
 }
 
 /// The state of a request whose reply has not been sent yet.

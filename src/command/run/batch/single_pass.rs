@@ -13,7 +13,7 @@
 
 use super::admit::{permission_refusal, upgrade_refusal};
 use super::count::Lookups;
-use super::pending_reply::ClientReply;
+use super::pending_reply::{ClientReply, finish_error};
 use super::reply_memory::ReplyMemory;
 use super::{accesses, blocking, isolation, read_time, script_call};
 use crate::command::cluster::redirect;
@@ -495,7 +495,7 @@ impl Pass<'_> {
             for (ClientReply { reply, .. }, request) in replies.by_ref().take(run.len()) {
                 accesses::record(server, session, run[0], [&request.arguments[..]]);
                 if let Reply::Error(line) = reply {
-                    super::finish_error(server, session, line);
+                    finish_error(server, session, line);
                     stats.error(line);
                     command.failed.add(1);
                 }
