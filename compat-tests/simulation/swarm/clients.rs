@@ -379,7 +379,10 @@ impl Clients {
         operations.retain(|operation| operation.action.form != Form::Read || disorder(operation).is_none());
         let opacity = |operation: &Operation| match operation.replies {
             None if operation.action.needs_reply() => Some(Exception::MissingReply),
-            None if !operation.action.is_read() && terms.may_surface(operation.sent) => Some(Exception::SurfacingWrite),
+            // A transaction is decided before its keys are served again, so only a plain write can turn up later.
+            None if operation.action.form == Form::Write && terms.may_surface(operation.sent) => {
+                Some(Exception::SurfacingWrite)
+            }
             _ => None,
         };
         let has_popped = |pop: &Operation| {
