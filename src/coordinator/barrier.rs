@@ -2,7 +2,7 @@
 //!
 //! # Contract
 //! - A closure with a time limit ends once that has passed and anything waits for it. The failure of the node that began it
-//!   therefore blocks nobody for longer.
+//!   therefore blocks no work for longer.
 //! - No closure begins while anything is waiting, so closures cannot add up to a longer one.
 //! - While the barrier is open, a [`Section`] touches only a counter of its own thread.
 
@@ -64,7 +64,7 @@ impl Drop for Guard {
     }
 }
 
-/// The side of the work.
+/// Passing the barrier.
 impl Barrier {
     #[inline]
     pub fn is_closed(&self) -> bool {
@@ -134,7 +134,7 @@ impl Barrier {
     }
 }
 
-/// The side of those who close it.
+/// Closing and opening the barrier.
 impl Barrier {
     /// Begins a closure, unless anything is waiting.
     pub fn close(&self, id: u64, nodes: Vec<NodeTag>, limit: Option<Duration>) -> bool {

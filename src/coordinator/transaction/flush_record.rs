@@ -1,8 +1,8 @@
 //! Makes a flush part of a transaction's commit.
 //!
 //! The transaction writes its [flush line](FlushLine) as the value of one more key, the *record*, in each flushed database.
-//! Whoever finds that write committed publishes the line: the executor, a recovery, or a node that restarts. The published
-//! line covers the record too, so no key is left behind.
+//! Once that write has committed, the executor, a recovery or a restarting node publishes the line. The line covers the
+//! record too, so no key is left behind.
 //!
 //! A client can write a key with the same name, but cannot give it the record's deadline.
 
