@@ -292,6 +292,26 @@ fn a_node_that_cannot_save_the_flush_is_named() {
     assert_eq!(cluster.connect(2).run("FLUSHALL").to_string(), "+OK");
 }
 
+#[test]
+fn a_flush_in_a_transaction_is_in_doubt_if_other_nodes_cannot_save_it() {
+    let cluster = Cluster::start(3, &[]);
+    write(&cluster, &[0, 1, 2], "old", 20);
+    wait_until_whole(&cluster, &[0, 1, 2], "old", 20);
+    let mut connection = cluster.connect(0);
+    for command in ["MULTI", "FLUSHDB", "SET new 1"] {
+        connection.done(command);
+    }
+    cluster.nodes[1].unable_to_save_members(|| {
+        cluster.nodes[2].unable_to_save_members(|| {
+            let reply = connection.run("EXEC").to_string();
+            assert!(reply.contains("NOQUORUM ") && !reply.contains("+OK"), "{reply}");
+        });
+    });
+    wait::until("the whole transaction has taken effect", SOON_SECONDS, || {
+        (0..3).all(|at| cluster.connect(at).run("KEYS *").to_string() == r#"["new"]"#)
+    });
+}
+
 /// Flushes run concurrently on different nodes while clients write. Each returns OK, all nodes agree, and later writes
 /// survive.
 #[test]

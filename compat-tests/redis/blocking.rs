@@ -1,7 +1,7 @@
 //! Blocking commands across nodes and failures. Redis's own suite checks their arguments and replies (`compat-tests/suites`).
 
 use crate::harness::cluster::Cluster;
-use crate::harness::resp::{Connection, Value};
+use crate::harness::resp::{Connection, Value, request};
 use crate::harness::wait;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -116,6 +116,23 @@ fn a_blocked_client_survives_a_join_and_a_dead_node_and_is_closed_without_a_majo
     cluster.nodes[3].kill9();
     workers[0].send(&["BLPOP", "k0", "0.3"]).unwrap();
     assert_eq!(workers[0].receive().unwrap_err().kind(), std::io::ErrorKind::UnexpectedEof);
+}
+
+/// A library repeats a whole pipeline if its connection closes, including the writes that have succeeded.
+#[test]
+fn a_pipelined_blocking_command_returns_an_error_without_a_majority() {
+    let mut cluster = Cluster::start(5, &[]);
+    let down = cluster.homes(0, 0, "queue");
+    let up = Vec::from_iter((0..5).filter(|at| !down[..2].contains(at)));
+    down[..2].iter().for_each(|at| cluster.nodes[*at].kill9());
+    cluster.wait_until_reachable(up[0], &up);
+    let (pop, ping) = (request(&["BLPOP", "queue", "0.1"]), request(&["PING"]));
+    let mut connection = cluster.connect(up[0]);
+    for (pipeline, position) in [([&pop[..], &ping[..]], 0), ([&ping[..], &pop[..]], 1)] {
+        connection.write(&pipeline.concat()).unwrap();
+        let replies = [receive(&mut connection), receive(&mut connection)];
+        assert!(replies[position].starts_with("-UNAVAILABLE ") && replies[1 - position] == "+PONG", "{replies:?}");
+    }
 }
 
 /// The node is killed while its workers are busy, so some pops have committed but their replies have not been sent.

@@ -311,7 +311,7 @@ mod tests {
         let (read, _) = put(after_read(del_step(""), found.clone()));
         assert!(matches!(read.basis, Basis::Given(context) if *context == found.context));
         let short = Failure::ReadShort { answered: 1, needed: 2 };
-        assert_eq!(replies(feed(del_step(""), [Outcome::Failed(short.clone())])), failure::reply(short));
+        assert_eq!(replies(feed(del_step(""), [Outcome::Failed(short.clone())])), failure::reply_to_read(short));
         let (given, w) = put(del_step("w 2 context TOKEN"));
         assert!(matches!(given.basis, Basis::Given(context) if *context == seen()) && given.value.is_none());
         assert_eq!(w, Some(2));

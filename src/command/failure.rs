@@ -197,7 +197,7 @@ fn known(failure: &Failure) -> String {
         Failure::MissedReset { .. } => {
             "this node learned of a flush or swap only while the request was running".to_owned()
         }
-        Failure::ValueUnknown => "too few home nodes of the key responded to know its value".to_owned(),
+        Failure::ValueUnknown => "too few home nodes responded to know the current data".to_owned(),
         Failure::DataLost { slots } => {
             format!("{DATA_LOST} {slots}, and no complete replica remains to restore it")
         }
@@ -262,7 +262,7 @@ fn in_doubt(failure: &Failure) -> Option<&'static str> {
 fn advice(failure: &Failure) -> &'static str {
     match failure {
         Failure::NoReplicas { .. } | Failure::ValueUnknown => {
-            "try again when more nodes are up (DYN.MEMBERS shows them); to work without a majority, use DYN.GET and DYN.SET, or choose BEST-EFFORT yes with DYN.DATABASE"
+            "try again when more nodes are up (DYN.MEMBERS shows them); to work without a majority, use DYN.GET and DYN.SET, if necessary with a lower R or W, or choose BEST-EFFORT yes with DYN.DATABASE"
         }
         Failure::DataLost { .. } => "restore the data if you have a copy, or run DYN.ACCEPTLOSS to continue without it",
         Failure::ReadShort { .. } => "try again, or use a lower R",

@@ -1,9 +1,9 @@
 //! A barrier that holds some of this node's work back, and shows when the work that has passed it is finished.
 //!
 //! # Contract
-//! - A closure with a time limit ends once that has passed and anything waits for it. The failure of the node that began it
-//!   therefore blocks no work for longer.
-//! - No closure begins while anything is waiting, so closures cannot add up to a longer one.
+//! - The barrier is closed while it has a *latch*. A latch with a time limit is removed once that has passed and anything
+//!   waits for it. The failure of the node that set it therefore blocks no work for longer.
+//! - No latch is set while anything is waiting, so several latches cannot add up to a longer delay.
 //! - While the barrier is open, a [`Section`] touches only a counter of its own thread.
 
 use crate::domain::causality::NodeTag;
@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
-/// How long a closure is kept after its time limit if nothing waits for it.
+/// How long a latch is kept after its time limit if nothing waits for it.
 const ABANDONED_AFTER: Duration = Duration::from_secs(60);
 
 /// The barriers that a [hold](super::holds) can close.
@@ -30,16 +30,16 @@ pub struct Barriers {
 
 #[derive(Default)]
 pub struct Barrier {
-    /// Whether there are closures, which may have expired.
+    /// Whether there are latches, which may have expired.
     is_closed: AtomicBool,
-    closures: Mutex<Vec<Closure>>,
+    latches: Mutex<Vec<Latch>>,
     changed: Notify,
     sections: Sections,
     guards: Arc<AtomicUsize>,
     waiters: Arc<AtomicUsize>,
 }
 
-struct Closure {
+struct Latch {
     id: u64,
     /// The nodes that have closed the same barrier.
     nodes: Vec<NodeTag>,
@@ -88,7 +88,7 @@ impl Barrier {
         self.pass(|| self.try_guard()).await
     }
 
-    /// The work is counted before this check, so a closure that begins just after the check sees it.
+    /// The work is counted before this check, so a hold that begins just after the check sees it.
     #[inline]
     fn admit<T>(&self, counted: T) -> Option<T> {
         (!self.is_closed()).then_some(counted)
@@ -109,7 +109,7 @@ impl Barrier {
         loop {
             let changed = self.changed.notified();
             self.expire();
-            let until = self.closures.lock().first().map(|closure| closure.until);
+            let until = self.latches.lock().first().map(|latch| latch.until);
             match until {
                 Some(Some(until)) => drop(timeout_at(until, changed).await),
                 Some(None) => changed.await,
@@ -118,11 +118,11 @@ impl Barrier {
         }
     }
 
-    /// Records that another node has done what the barrier holds back. This spoils the closures that do not include it.
+    /// Records that another node has done what the barrier holds back. This spoils the latches that do not include it.
     #[inline]
     pub fn note_work_of(&self, node: NodeTag) {
         if self.is_closed() {
-            self.closures.lock().iter_mut().for_each(|closure| closure.is_intact &= closure.nodes.contains(&node));
+            self.latches.lock().iter_mut().for_each(|latch| latch.is_intact &= latch.nodes.contains(&node));
         }
     }
 
@@ -130,58 +130,58 @@ impl Barrier {
     #[inline]
     pub fn includes(&self, node: NodeTag) -> Option<bool> {
         self.is_closed().then(|| self.expire())?;
-        self.closures.lock().first().map(|closure| closure.nodes.contains(&node))
+        self.latches.lock().first().map(|latch| latch.nodes.contains(&node))
     }
 }
 
 /// Closing and opening the barrier.
 impl Barrier {
-    /// Begins a closure, unless anything is waiting.
+    /// Sets a latch, unless anything is waiting.
     pub fn close(&self, id: u64, nodes: Vec<NodeTag>, limit: Option<Duration>) -> bool {
-        self.close_if(|_| true, Closure::new(id, nodes, limit))
+        self.close_if(|_| true, Latch::new(id, nodes, limit))
     }
 
     /// Like [`Barrier::close`], unless the barrier is closed already.
     pub fn close_alone(&self, id: u64, nodes: Vec<NodeTag>, limit: Option<Duration>) -> bool {
         self.expire();
-        self.close_if(<[Closure]>::is_empty, Closure::new(id, nodes, limit))
+        self.close_if(<[Latch]>::is_empty, Latch::new(id, nodes, limit))
     }
 
-    fn close_if(&self, allow: impl FnOnce(&[Closure]) -> bool, closure: Closure) -> bool {
-        self.update(|closures| {
-            // A closure that its node has abandoned may never be waited for.
-            closures.retain(|other| other.until.is_none_or(|until| Instant::now() < until + ABANDONED_AFTER));
-            let is_allowed = self.waiters.load(SeqCst) == 0 && allow(closures);
-            closures.extend(is_allowed.then_some(closure));
+    fn close_if(&self, allow: impl FnOnce(&[Latch]) -> bool, latch: Latch) -> bool {
+        self.update(|latches| {
+            // A latch that its node has abandoned may never be waited for.
+            latches.retain(|other| other.until.is_none_or(|until| Instant::now() < until + ABANDONED_AFTER));
+            let is_allowed = self.waiters.load(SeqCst) == 0 && allow(latches);
+            latches.extend(is_allowed.then_some(latch));
             is_allowed
         })
     }
 
-    /// Changes the nodes and the time limit of a closure. Returns false if it has ended.
+    /// Changes the nodes and the time limit of a latch. Returns false if it has been removed.
     pub fn renew(&self, id: u64, nodes: Vec<NodeTag>, limit: Option<Duration>) -> bool {
-        let mut closures = self.closures.lock();
-        let Some(closure) = closures.iter_mut().find(|closure| closure.id == id) else { return false };
-        *closure = Closure { is_intact: closure.is_intact, ..Closure::new(id, nodes, limit) };
+        let mut latches = self.latches.lock();
+        let Some(latch) = latches.iter_mut().find(|latch| latch.id == id) else { return false };
+        *latch = Latch { is_intact: latch.is_intact, ..Latch::new(id, nodes, limit) };
         true
     }
 
-    /// Ends a closure. Returns whether it has lasted until now, and nothing has spoiled it.
+    /// Removes a latch. Returns whether it has lasted until now, and nothing has spoiled it.
     pub fn open(&self, id: u64) -> bool {
-        self.update(|closures| {
-            closures.extract_if(.., |closure| closure.id == id).next().is_some_and(|closure| closure.is_intact)
+        self.update(|latches| {
+            latches.extract_if(.., |latch| latch.id == id).next().is_some_and(|latch| latch.is_intact)
         })
     }
 
     fn expire(&self) {
-        let has_expired = |closure: &Closure| closure.until.is_some_and(|until| until <= Instant::now());
-        self.update(|closures| closures.retain(|closure| !has_expired(closure)));
+        let has_expired = |latch: &Latch| latch.until.is_some_and(|until| until <= Instant::now());
+        self.update(|latches| latches.retain(|latch| !has_expired(latch)));
     }
 
-    fn update<T>(&self, change: impl FnOnce(&mut Vec<Closure>) -> T) -> T {
-        let mut closures = self.closures.lock();
-        let (before, result) = (closures.len(), change(&mut closures));
-        self.is_closed.store(!closures.is_empty(), SeqCst);
-        if closures.len() < before {
+    fn update<T>(&self, change: impl FnOnce(&mut Vec<Latch>) -> T) -> T {
+        let mut latches = self.latches.lock();
+        let (before, result) = (latches.len(), change(&mut latches));
+        self.is_closed.store(!latches.is_empty(), SeqCst);
+        if latches.len() < before {
             self.changed.notify_waiters();
         }
         result
@@ -196,9 +196,9 @@ impl Barrier {
     }
 }
 
-impl Closure {
-    fn new(id: u64, nodes: Vec<NodeTag>, limit: Option<Duration>) -> Closure {
-        Closure { id, nodes, until: limit.map(|limit| Instant::now() + limit), is_intact: true }
+impl Latch {
+    fn new(id: u64, nodes: Vec<NodeTag>, limit: Option<Duration>) -> Latch {
+        Latch { id, nodes, until: limit.map(|limit| Instant::now() + limit), is_intact: true }
     }
 }
 
@@ -210,7 +210,7 @@ mod tests {
     const LIMIT: Option<Duration> = Some(Duration::from_secs(1));
 
     #[tokio::test(start_paused = true)]
-    async fn a_closure_outlasts_its_limit_only_if_nothing_waits() {
+    async fn a_latch_outlasts_its_limit_only_if_nothing_waits() {
         let barrier = Barrier::default();
         assert!(barrier.close(1, Vec::new(), LIMIT));
         tokio::time::sleep(Duration::from_secs(2)).await;
@@ -223,7 +223,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn closures_overlap_only_while_nothing_waits() {
+    async fn latches_overlap_only_while_nothing_waits() {
         let barrier = Barrier::default();
         assert!(barrier.close(1, Vec::new(), None) && barrier.close(2, Vec::new(), None));
         assert!(!barrier.close_alone(3, Vec::new(), None));

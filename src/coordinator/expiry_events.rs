@@ -200,7 +200,7 @@ impl Coordinator {
             if operations.is_empty() { Vec::new() } else { self.run(operations, &CallerState::default()).await };
         let (mut outcomes, now_ms) = (outcomes.into_iter(), self.now_ms());
         let mut confirm = |expiry: &Expiry| match outcomes.next()? {
-            Outcome::GotMetadata(head) => Some(has_expired(&head, now_ms)),
+            Outcome::GotMetadata(head) => Some(has_expired(&head, expiry.at_ms, now_ms)),
             Outcome::Got(hash) => Some(!expiry.is_refuted_by(&hash)),
             Outcome::Edited(edited) => {
                 let part = Object::decode(edited.result.replies().first()?.as_ref().ok()?).ok()?;
@@ -235,11 +235,11 @@ fn confirming_read(expiry: &Expiry) -> Option<Operation> {
     Some(Operation::new(expiry.key.clone(), kind))
 }
 
-/// Whether the key has expired, rather than been deleted first. A key that has been garbage-collected everywhere counts
-/// as expired.
-fn has_expired(head: &Metadata, now_ms: u64) -> bool {
+/// Whether the key has expired, rather than been deleted before its deadline `at_ms`. A later tombstone is the one that a read
+/// writes when it finds the key expired, as the confirming read does. A key that has been garbage-collected everywhere has expired too.
+fn has_expired(head: &Metadata, at_ms: u64, now_ms: u64) -> bool {
     match State::until_ms_of(head) {
-        0 => head.siblings.is_empty(),
+        0 => head.siblings.iter().map(|tombstone| tombstone.dot.hlc.ms()).max().is_none_or(|latest| latest >= at_ms),
         until_ms => until_ms <= now_ms,
     }
 }

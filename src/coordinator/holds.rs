@@ -207,13 +207,17 @@ impl Hold {
         self.links.iter().for_each(|link| link.call(body.clone(), 2 * self.silence_max(), Box::new(drop)));
     }
 
-    /// The outcome of a reset during this hold. A node that takes no part need not confirm it, because the others refuse that
-    /// node's commands until it knows of the reset.
+    /// Whether every node that takes part has saved this node's resets. The others need not, because their commands are
+    /// refused until they have.
+    pub(super) fn is_reset_known(&self) -> bool {
+        !self.nodes.iter().any(|node| self.participant.peers.membership.resets.is_unaware(*node))
+    }
+
+    /// The outcome of a reset during this hold, for which only the nodes that take part count.
     pub(super) fn judge(&self, outcome: Result<(), NotDone>) -> Result<(), NotDone> {
-        let resets = &self.participant.peers.membership.resets;
-        let is_known = resets.digest() != self.resets && !self.nodes.iter().any(|node| resets.is_unaware(*node));
+        let has_reset = self.participant.peers.membership.resets.digest() != self.resets;
         match outcome {
-            Err(NotDone::NotEverywhere(_)) if is_known => Ok(()),
+            Err(NotDone::NotEverywhere(_)) if has_reset && self.is_reset_known() => Ok(()),
             outcome => outcome,
         }
     }

@@ -152,7 +152,7 @@ impl Coordinator {
             let mut committed = commit.await;
             if flushed != 0 {
                 // In a cluster, the group has published them before it unlocked its keys.
-                if committed.is_ok() && !own.participant.publish_stored_flushes().await {
+                if committed.is_ok() && !(own.participant.publish_stored_flushes().await && hold.is_reset_known()) {
                     committed = Err(Failure::InDoubt);
                 }
                 own.invalidate(flushed).await;
@@ -172,7 +172,7 @@ impl Coordinator {
     ) -> Result<(), NotReset> {
         let databases = 1 << self.databases().stored(first) | 1 << self.databases().stored(second);
         let hold = match caller.transaction() {
-            Some(_) => None,
+            Some(open) => open.hold.get().cloned(),
             None => Some(self.hold_for_reset(databases).await?),
         };
         let mut swapped = self.membership().swap_databases(first, second).await;

@@ -33,7 +33,7 @@ use crate::runtime::env::{Instant, yield_to_io};
 use crate::runtime::memory_budget::{BUDGETED_BYTES_MIN, Holder, NoSpace, Share};
 use crate::runtime::tls::stream::Stream;
 use crate::session::Session;
-use crate::session::client::{Client, Unblock};
+use crate::session::client::Client;
 use crate::session::transaction::Transaction;
 use bytes::{BufMut, BytesMut};
 use std::future::poll_fn;
@@ -275,7 +275,7 @@ impl Connection {
                 .map(|argument| argument.len() + ARGUMENT_BYTES / 4);
             Box::pin(eviction.delay(bytes.sum())).await;
         }
-        let mut was_blocked = false;
+        let (mut was_blocked, is_pipeline) = (false, self.requests.len() > 1);
         loop {
             // A backup's batches are long and throttled, and use no serving thread. Clients must not queue behind them.
             let is_limited = !background::has_low_priority();
@@ -346,7 +346,7 @@ impl Connection {
             }
             was_blocked = ran.is_blocked;
             if ran.is_blocked {
-                self.wait_for_keys().await?;
+                self.wait_for_keys(is_pipeline).await?;
                 continue;
             }
             // Requests remain only if they were delayed by a pause or by large values earlier in the batch.
@@ -360,7 +360,7 @@ impl Connection {
     }
 
     /// Waits until the client's blocking command should run again.
-    async fn wait_for_keys(&mut self) -> Result<(), Ended> {
+    async fn wait_for_keys(&mut self, is_pipeline: bool) -> Result<(), Ended> {
         let Some(mut waiter) = self.session.waiter.take() else { return Ok(()) };
         loop {
             tokio::select! {
@@ -370,8 +370,9 @@ impl Connection {
             }
             self.writer.hand_over_all().await?;
         }
-        // Nil would report a queue as empty that nobody has seen, and workers exit on errors but reconnect after this.
-        if waiter.ended == Some(Unblock::TimedOut) && !waiter.has_blocked() {
+        // Workers exit on errors, but reconnect if their connection closes. A pipeline gets the error, because a library
+        // would repeat all of it on its new connection.
+        if waiter.timeout_error().is_some() && !is_pipeline && self.input.is_empty() {
             return Err(Ended::CutOff);
         }
         self.session.waiter = Some(waiter);

@@ -115,6 +115,8 @@ pub struct Waiter {
     /// Set from the first attempt that found nothing or failed.
     blocked: Option<Unblockable>,
     has_found_nothing: bool,
+    /// The error of the latest attempt that has failed.
+    pub last_error: Option<String>,
     /// Set when the command must reply without another attempt.
     pub ended: Option<Unblock>,
     /// The elements that the command's current attempt has removed.
@@ -157,6 +159,7 @@ impl Waiters {
             failing: None,
             blocked: None,
             has_found_nothing: false,
+            last_error: None,
             ended: None,
             popped: Arc::default(),
             last_ids: Arc::default(),
@@ -279,6 +282,12 @@ impl Waiter {
     /// Whether an earlier attempt has found nothing.
     pub fn has_blocked(&self) -> bool {
         self.has_found_nothing
+    }
+
+    /// The error that takes the place of nil if the command has timed out, and all its attempts have failed. Nil would report
+    /// keys as empty that no attempt has seen.
+    pub fn timeout_error(&self) -> Option<&str> {
+        self.last_error.as_deref().filter(|_| self.ended == Some(Unblock::TimedOut) && !self.has_found_nothing)
     }
 
     /// Starts an attempt, which sees every change that has woken the client so far.

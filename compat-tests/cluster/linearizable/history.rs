@@ -119,7 +119,7 @@ pub struct Failure {
 impl Failure {
     /// Takes the first of these excuses that covers the error.
     pub fn excused_by(self, excuses: impl IntoIterator<Item = Excuse>) -> Failure {
-        // A blocking command that never reaches a majority closes its connection instead of returning the error.
+        // Outside a pipeline, a blocking command that never reaches a majority closes its connection instead of returning the error.
         let error =
             if self.operation.action.blocks() && self.error.starts_with(CLOSED) { "UNAVAILABLE " } else { &self.error };
         Failure { excuse: excuses.into_iter().find(|excuse| excuse.covers(error)), ..self }

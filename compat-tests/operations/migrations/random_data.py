@@ -3,13 +3,18 @@
 A run may also fail, but must then succeed with the option that its message names. MIGRATIONS_SEED chooses other data.
 """
 
+import itertools
 import os
 import random
+import socket
+import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from operations.backups import contents
 from operations.backups.data import YEAR_2100_MS
+from operations.backups.relay import Relay
 from operations.backups.subcommands import (
     Subcommand,
     backup,
@@ -26,6 +31,8 @@ from operations.migrations.sources import Server
 from operations.stage import Stage
 
 SEED = int(os.environ.get("MIGRATIONS_SEED", "1"))
+# Every migration of the random data sends at least this many batches of requests to its target.
+TARGET_REQUESTS_MIN = 20
 # No source has a key with this name.
 LIVE = b"written during the load"
 
@@ -54,13 +61,36 @@ class Data:
         mixed_load.run(Connection(port), 0, SEED)
         self.write(port, 300)
 
-    def write(self, port: int, steps: int, is_wanted: Callable[[], bool] = lambda: True) -> None:
+    def write(self, port: int, steps: int) -> None:
         """Returns when the keys with a short life have expired."""
         connection = Connection(port)
-        for requests in [self.requests(self.rng) for _ in range(steps)]:
-            if is_wanted():
-                connection.pipeline(requests)
+        for _ in range(steps):
+            connection.pipeline(self.requests(self.rng))
         time.sleep(2 * mixed_load.SHORT_LIFE_MS / 1000)
+
+
+class Gate(Relay):
+    """Holds one of a migration's requests to its target back until `opened` is set.
+
+    A migration ends with a check of its source, so it has to notice every write that is made during this pause. A write at
+    an arbitrary moment could instead fall between that check and the exit of the process.
+    """
+
+    def __init__(self, stage: Stage, target_port: int, requests: int) -> None:
+        self.requests, self.reached, self.opened = itertools.count(requests, -1), threading.Event(), threading.Event()
+        super().__init__(stage, target_port)
+        stage.callback(self.opened.set)
+
+    def forward(self, source: socket.socket, target: socket.socket) -> None:
+        with suppress(OSError):
+            target.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            carries_requests = target.getpeername()[1] == self.target_port
+            while received := source.recv(1 << 16):
+                if carries_requests and next(self.requests) == 0:
+                    self.reached.set()
+                    self.opened.wait()
+                target.sendall(received)
+            target.shutdown(socket.SHUT_WR)
 
 
 def read(port: int) -> contents.Contents:
@@ -72,13 +102,15 @@ def assert_same(target: int, expected: contents.Contents, run: Subcommand) -> No
 
 
 def check_migrations(data: Data, source: int, target: int) -> None:
-    def start(*options: str) -> Subcommand:
-        return Subcommand(data.stage, "migrate", "--from", f"redis://127.0.0.1:{source}", "--to", f"redis://127.0.0.1:{target}", *options)
+    def start(*options: str, through: int = target) -> Subcommand:
+        return Subcommand(data.stage, "migrate", "--from", f"redis://127.0.0.1:{source}", "--to", f"redis://127.0.0.1:{through}", *options)
 
     data.fill(source)
-    run = start()
-    wait_until("the copy has begun", lambda: run.process.poll() is not None or Connection(target)("DBSIZE"))
-    data.write(source, data.rng.randrange(1, 40), lambda: run.process.poll() is None)
+    gate = Gate(data.stage, target, data.rng.randrange(TARGET_REQUESTS_MIN))
+    run = start(through=gate.port)
+    run.run_until("the migration reaches the gate", gate.reached.is_set)
+    data.write(source, data.rng.randrange(1, 40))
+    gate.opened.set()
     if run.process.wait(300) != 0:
         assert "changed during the copy" in run.error(), run.messages()
         run = start("--mirror")

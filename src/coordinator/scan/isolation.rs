@@ -12,6 +12,7 @@ use crate::coordinator::request::placement::with_r;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::dynamo::message::hold::Held;
 use crate::dynamo::message::operation::Failure;
+use crate::dynamo::message::snapshot::Obstacle;
 use crate::dynamo::snapshot::Coverage;
 use crate::runtime::env::spawn;
 
@@ -34,7 +35,10 @@ impl Scan {
             }
         }
         let snapshots = coordinator.snapshots.clone();
-        let snapshot = snapshots.create(Coverage::Full).await.map_err(|_| Failure::Busy)?;
+        let snapshot = snapshots.create(Coverage::Full).await.map_err(|obstacle| match obstacle {
+            Obstacle::NoMajority | Obstacle::Silent => Failure::ValueUnknown,
+            _ => Failure::Busy,
+        })?;
         let (id, reading) = (snapshot.id, read(scan().in_snapshot(Some(snapshot))));
         // A task of its own releases the snapshot even if the client disconnects.
         let released = async move {

@@ -655,7 +655,8 @@ mod tests {
         ) {
             let all = candidates(&spec);
             let needs = |w| Thresholds { n: 6, w };
-            let wanted = Wanted { needs: needs(w), other: Some(needs(other_w)), sync: false, sloppy: false, fallbacks_max: u8::MAX, has_dead_home: false };
+            let (other, fallbacks_max) = (Some(needs(other_w)), u8::MAX);
+            let wanted = Wanted { needs: needs(w), other, sync: false, sloppy: false, fallbacks_max, has_dead_home: false };
             let Ok((mut put, sends)) = Put::start(0, all.clone(), wanted) else { return Ok(()) };
             let (mut open, mut applied): (Vec<u16>, Vec<u16>) = (sends.iter().map(|send| send.to).collect(), vec![]);
             for (node, ok) in events {

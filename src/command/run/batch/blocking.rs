@@ -54,8 +54,9 @@ pub fn wanted_outside_multi(entry: &Entry, arguments: &[Bytes]) -> Option<Block>
 
 /// The reply to a command whose wait has ended without another attempt.
 pub fn ending(session: &Session) -> Option<Reply> {
-    Some(match session.waiter.as_ref()?.ended? {
-        Unblock::TimedOut => Reply::NullArray,
+    let waiter = session.waiter.as_ref()?;
+    Some(match waiter.ended? {
+        Unblock::TimedOut => waiter.timeout_error().map_or(Reply::NullArray, |line| Reply::Error(line.to_owned())),
         Unblock::WithError => Reply::error("UNBLOCKED client unblocked via CLIENT UNBLOCK"),
     })
 }
@@ -135,6 +136,9 @@ pub async fn finish(
         return Attempt::Answered(delivery);
     };
     waiter.block(session.client.share(), has_failed);
+    if let Some(Reply::Error(line)) = &attempt.reply {
+        waiter.last_error = Some(line.clone());
+    }
     if attempt.silent && session.replies == Replies::On {
         session.replies = Replies::SkipNext;
     }
