@@ -32,7 +32,7 @@ from operations.stage import Stage
 
 SEED = int(os.environ.get("MIGRATIONS_SEED", "1"))
 # Every migration of the random data sends at least this many batches of requests to its target.
-TARGET_REQUESTS_MIN = 20
+TARGET_REQUESTS_MIN = 100
 # No source has a key with this name.
 LIVE = b"written during the load"
 
