@@ -39,7 +39,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 const FIXED_SEEDS: Range<u64> = 2..36;
 
 /// Seeds with rare events.
-const RARE_SEEDS: [u64; 15] = [
+const RARE_SEEDS: [u64; 16] = [
     905_835_824, // The voter of a lost draft returns after a power cut.
     905_911_557, // A paged hash is read while a transaction writes it.
     905_987_400, // A full disk gets room between two forwarded writes of one key.
@@ -55,6 +55,7 @@ const RARE_SEEDS: [u64; 15] = [
     910_655_619, // The ring shrinks to two nodes, and a newcomer then copies from the one that has missed a write.
     913_759_573, // XSETID names the lowest ID after the oldest entry was deleted.
     913_891_604, // Two nodes have lost drafts of one key, and the third has lost power.
+    952_327_624, // A blocking pop in a pipeline reaches no majority.
 ];
 
 /// The mutations that only the swarm detects, each with a seed that does and the timing to try first. If no timing works
@@ -105,9 +106,9 @@ fn run_seed(judge: &mut Judge, scenario: &Scenario, mutation: Option<Mutation>) 
         Ok(record) => record,
         Err(why) => return Verdict { findings: vec![why], ..Verdict::default() },
     };
-    let (all, exceptions) = (pairs.len(), Vec::from_iter(pairs.iter().filter_map(|pair| pair.exception)));
+    let (all, (report, exceptions)) = (pairs.len(), judge.check(pairs));
     exceptions.iter().for_each(|exception| *counts.entry(exception.name()).or_default() += 1);
-    let report = Report { failures, ..judge.check(pairs) };
+    let report = Report { failures, ..report };
     let totals = [
         ("pairs", all),
         ("unchecked pairs", exceptions.len() + report.undecided.len()),

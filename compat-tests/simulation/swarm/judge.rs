@@ -2,6 +2,7 @@
 
 use super::clients::Pair;
 use super::scenario::Sample;
+use super::terms::Exception;
 use crate::clock::EPOCH_S;
 use crate::harness::reference::Reference::{self, OneNode, Redis7, Redis8, Valkey};
 use crate::harness::resp::Value;
@@ -45,31 +46,46 @@ impl Judge {
         Judge { models, kinds }
     }
 
-    pub fn check(&mut self, pairs: Vec<Pair>) -> Report {
+    /// Also returns the exception of each pair whose history was not checked to its end.
+    pub fn check(&mut self, pairs: Vec<Pair>) -> (Report, Vec<Exception>) {
         self.models.values_mut().for_each(Model::reset);
         let (mut report, shift_s) = (Report::default(), now_s() - EPOCH_S as i64);
-        for Pair { workload, mut operations, sequel, .. } in pairs {
+        let mut exceptions = Vec::new();
+        for Pair { workload, mut operations, sequel, mut exception, before_surfacing, .. } in pairs {
             let model = self.models.get_mut(&workload.kind.model).expect("the model is running");
             let second = sequel.map(|(recreation, at)| {
                 let recreation = with_shifted_deliveries(recreation, shift_s);
                 let start = model.step(&State::default(), &workload.keys, &shifted(recreation, shift_s));
                 (start.expect("it has no replies to compare"), operations.split_off(at))
             });
-            for (start, operations) in [(State::default(), operations)].into_iter().chain(second) {
-                let mut checker = Checker::new(workload.keys.clone(), workload.kind.bytes);
-                checker.start = start;
-                checker.record(operations.iter().map(|operation| shifted(operation.clone(), shift_s)).collect());
+            let second = second.map(|(start, operations)| (start, operations, None));
+            for (start, operations, excused_from) in
+                [(State::default(), operations, before_surfacing)].into_iter().chain(second)
+            {
+                let mut violation_in = |operations: &[Operation]| {
+                    let mut checker = Checker::new(workload.keys.clone(), workload.kind.bytes);
+                    checker.start = start.clone();
+                    checker.record(operations.iter().map(|operation| shifted(operation.clone(), shift_s)).collect());
+                    let window = checker.check(model).err()?;
+                    Some(Violation { keys: workload.keys.clone(), in_doubt: checker.in_doubt().count(), window })
+                };
+                let mut violation = violation_in(&operations);
+                if violation.is_some()
+                    && let Some(promised) = excused_from.and_then(|length| operations.get(..length))
+                {
+                    (violation, exception) = (violation_in(promised), Some(Exception::SurfacingWrite));
+                }
                 report.operations.extend(operations);
-                if let Err(window) = checker.check(model) {
-                    let in_doubt = checker.in_doubt().count();
-                    let is_undecided = in_doubt >= HARD_IN_DOUBT && window.starts_with(GAVE_UP);
+                if let Some(violation) = violation {
+                    let is_undecided = violation.in_doubt >= HARD_IN_DOUBT && violation.window.starts_with(GAVE_UP);
                     let list = if is_undecided { &mut report.undecided } else { &mut report.violations };
-                    list.push(Violation { keys: workload.keys.clone(), in_doubt, window });
+                    list.push(violation);
                 }
             }
+            exceptions.extend(exception);
         }
         report.violations.sort_by_key(|violation| (violation.in_doubt, violation.window.len()));
-        report
+        (report, exceptions)
     }
 }
 

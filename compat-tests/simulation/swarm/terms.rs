@@ -33,7 +33,8 @@ pub enum Exception {
     LostMajority,
     /// Without DW, a key was written in the second before all machines lost power (durability.md).
     Blackout,
-    /// With DW 2 or `appendfsync always`, a power cut and another fault leave a write in doubt (durability.md).
+    /// With DW 2 or `appendfsync always`, a write that a power cut and another fault have left in doubt returns later
+    /// (durability.md).
     SurfacingWrite,
     /// An element is put back after two faults or a crash have interrupted a blocking pop (queues.md).
     InterruptedPop,
@@ -49,7 +50,9 @@ impl Exception {
         match self {
             Exception::LostMajority => "unchecked pairs: a key was written without a majority",
             Exception::Blackout => "unchecked pairs: all machines lost power before an fsync",
-            Exception::SurfacingWrite => "unchecked pairs: a power cut left a write in doubt",
+            Exception::SurfacingWrite => {
+                "unchecked pairs: a wrong answer followed a write that a power cut left in doubt"
+            }
             Exception::InterruptedPop => "unchecked pairs: a popped element was put back",
             Exception::DeadlineInDoubt => "unchecked pairs: a write in doubt raced with a deadline",
             Exception::MissingReply => "unchecked pairs: only a lost reply shows what changed",

@@ -19,6 +19,7 @@ use crate::coordinator::deliveries::{Delivery, Popped};
 use crate::domain::key::StorageKey;
 use crate::resp::decode;
 use crate::resp::reply::Reply;
+use crate::runtime::env::yield_to_ready;
 use crate::session::client::Unblock;
 use crate::session::waiters::lines::Line;
 use crate::session::waiters::{KEYS_MAX, Waiter};
@@ -110,6 +111,10 @@ pub async fn finish(
     }
     isolation.commit(pending).await;
     isolation.settle(pending).await;
+    if server.coordinator.is_single_node() && session.waiter.as_ref().is_some_and(Waiter::has_blocked) {
+        // The write that has woken the client may share its fsync. As in Redis, that write ends first.
+        yield_to_ready().await;
+    }
     let attempt = &mut pending[position];
     let mut has_failed = false;
     if let Some(Reply::Error(line)) = &attempt.reply {
