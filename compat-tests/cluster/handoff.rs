@@ -2,7 +2,9 @@
 //! disk, and the fallback nodes then delete their copies.
 
 use crate::harness::cluster::Cluster;
+use crate::harness::permits::alone;
 use crate::harness::wait;
+use std::time::{Duration, Instant};
 
 /// The number of keys that are written while a home node is down.
 const KEYS: usize = 300;
@@ -234,4 +236,21 @@ fn the_only_copy_of_a_key_outlives_its_hint() {
             local(&cluster, 3, key) == Some(vec![key.clone()]) && (0..3).all(|at| local(&cluster, at, key).is_none())
         })
     });
+}
+
+/// A write turns to a fallback node when its call to the hanging node times out, and then has no time left to wait.
+#[test]
+fn a_hanging_home_node_does_not_make_its_fallback_nodes_look_down() {
+    let _alone = alone();
+    let cluster = Cluster::start_linked(5, &[], 10);
+    let is_affected = |key: &String| matches!(cluster.homes(0, 0, key)[..], [0, _, AWAY] | [0, AWAY, _]);
+    let key = (0..).map(|at| format!("{{{at}}}")).find(is_affected).expect("some key");
+    let mut connection = cluster.connect(0);
+    cluster.nodes[AWAY].freeze();
+    (0..10).for_each(|at| drop(connection.done(&format!("SET {key}{at} v"))));
+    let end = Instant::now() + Duration::from_secs(2);
+    while Instant::now() < end {
+        assert!(cluster.info(0, "members_up") >= 4);
+    }
+    cluster.nodes[AWAY].thaw();
 }

@@ -121,7 +121,8 @@ impl InFlightBatch {
         }
         match result {
             Ok(_) => health.answered(),
-            Err(CallError::Late) => health.late(),
+            // A call to a fallback node gets only the time that a silent home node has left, which can be none at all.
+            Err(CallError::Late) if timing.took >= self.coordinator.peers.request_timeout() / 4 => health.late(),
             Err(_) => {}
         }
         if result.is_ok() && timing.reads {
