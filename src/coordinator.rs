@@ -323,7 +323,7 @@ impl Coordinator {
             self.participant.lift_bars(),
             self.participant.keep_comparing(),
             self.participant.settle_lost_drafts(),
-            self.locks.drafts.log.keep_erasing(),
+            self.locks.drafts.log.maintain(),
             self.draft_queue.watch(),
             self.participant.read_leases.keep_renewing(),
             self.pubsub.repeat_announcements(),

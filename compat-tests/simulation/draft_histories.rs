@@ -16,7 +16,8 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::WriteIgnoresDraft, a_sibling_is_added_during_a_draft),
     (Mutation::DraftInDoubtRetried, the_only_acceptance_is_lost),
     (Mutation::AbandonedDraftKeepsActor, an_abandoned_draft_returns_after_a_later_write),
-    (Mutation::DraftsNotLogged, a_drafter_is_killed_and_returns_without_its_voter),
+    (Mutation::DraftsNotLogged, || a_drafter_is_killed_and_returns_without_its_voter(false)),
+    (Mutation::LostVotesNotSynced, || a_drafter_is_killed_and_returns_without_its_voter(true)),
 ];
 
 fn homes(run: &Run) -> [usize; 3] {
@@ -152,7 +153,7 @@ fn an_abandoned_draft_returns_after_a_later_write() -> Result<(), String> {
     }
 }
 
-fn a_drafter_is_killed_and_returns_without_its_voter() -> Result<(), String> {
+fn a_drafter_is_killed_and_returns_without_its_voter(then_loses_power: bool) -> Result<(), String> {
     let mut run = cluster(3)?;
     let [first, second, third] = homes(&run);
     run.ask(first, &["SET", "k", "secret"])?;
@@ -166,6 +167,15 @@ fn a_drafter_is_killed_and_returns_without_its_voter() -> Result<(), String> {
     run.begin(&absence);
     run.end(&cut);
     run.end(&kill);
+    if then_loses_power {
+        run.pass(2_000)?;
+        // With `everysec`, the rebooted node would refuse all keys until the absent node is back.
+        run.ask(first, &["CONFIG", "SET", "appendfsync", "always"])?;
+        run.pass(2_000)?;
+        let power_cut = Fault::Down(first, End::Crashed(1.0));
+        run.begin(&power_cut);
+        run.end(&power_cut);
+    }
     // No timeout may end the wait for the voter.
     run.pass(35_000)?;
     run.ask(third, &["APPEND", "other", "keys stay available"])?;

@@ -211,6 +211,7 @@ impl Machine {
     /// Replaces the volume. The node must be down.
     pub fn restore(&self, snapshot: &Snapshot) {
         self.disk.copy_from(&snapshot.disk);
+        self.host.synced_slots.lock().clear();
         self.host.reboot();
         self.files().for_each(|file| std::fs::remove_file(file.path()).expect("the file can be removed"));
         for (name, bytes) in &snapshot.files {
@@ -233,10 +234,13 @@ impl Machine {
         self.life.borrow().upgrade()
     }
 
-    /// Reboots the machine, which loses the one file that a node never fsyncs.
+    /// Reboots the machine. The one file that a node does not fsync after each write returns to its last fsync.
     pub fn reboot(&self) {
         self.host.reboot();
-        let _ = std::fs::remove_file(self.dir.path().join("drafts"));
+        let path = self.dir.path().join("drafts");
+        if path.exists() {
+            std::fs::write(path, &*self.host.synced_slots.lock()).expect("the file is writable");
+        }
     }
 
     /// Asks the node to shut down.

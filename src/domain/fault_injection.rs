@@ -300,6 +300,8 @@ ScansSeeHalfCommits,
     AbandonedDraftKeepsActor,
     /// A node that restarts forgets its open drafts.
     DraftsNotLogged,
+    /// A node does not fsync its lost votes, so a power failure takes them.
+    LostVotesNotSynced,
     /// Self-healing forgets a node although the others may have lost writes.
     HealingIgnoresLostWrites,
     /// Fallback nodes count toward the quorums of Redis commands.

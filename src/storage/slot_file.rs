@@ -12,7 +12,9 @@
 //! 7..   the body
 //! ```
 
+use crate::runtime::env::simulation;
 use crate::storage::data_dir::checksummed_file::{At, FileError, if_present};
+use crate::util::simulated::is_simulated;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::fs::File;
@@ -117,7 +119,13 @@ impl SlotFile {
     pub fn sync(&self) -> io::Result<()> {
         self.erase_released()?;
         let has_records = Some(self.slots.lock()).is_some_and(|slots| slots.erased.len() < slots.count);
-        if has_records { self.file()?.sync_data() } else { Ok(()) }
+        if has_records {
+            self.file()?.sync_data()?;
+            if is_simulated() {
+                simulation::note_synced_slots(&self.path);
+            }
+        }
+        Ok(())
     }
 }
 

@@ -14,6 +14,7 @@ use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, RngExt, SeedableRng};
 use std::cell::{Cell, RefCell};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering};
 use std::time::Duration;
@@ -38,6 +39,8 @@ pub struct Host {
     boot_clock_per_mille: AtomicU64,
     suspended_ms: AtomicU64,
     is_disk_full: AtomicBool,
+    /// The contents of the node's [slot file](crate::storage::slot_file) at its last fsync.
+    pub synced_slots: Mutex<Vec<u8>>,
     random: Mutex<StdRng>,
 }
 
@@ -50,6 +53,7 @@ impl Host {
             boot_clock_per_mille: AtomicU64::new(1000),
             suspended_ms: AtomicU64::new(0),
             is_disk_full: AtomicBool::new(false),
+            synced_slots: Mutex::default(),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
         })
     }
@@ -159,6 +163,13 @@ pub fn double_one_in(frames: u64) {
 pub fn sent_again_after() -> Option<Duration> {
     let frames = DUPLICATE_ONE_IN.get();
     (frames > 0 && u64::from_le_bytes(random_bytes()).is_multiple_of(frames)).then(|| some_time(DUPLICATE_DELAY_MS_MAX))
+}
+
+/// Records that the current host has fsynced its slot file.
+pub fn note_synced_slots(path: &Path) {
+    if let Some(host) = current() {
+        *host.synced_slots.lock() = std::fs::read(path).unwrap_or_default();
+    }
 }
 
 /// Records that a replica has assigned a dot to a write.

@@ -22,13 +22,14 @@ use crate::runtime::ticks;
 use crate::storage::data_dir::checksummed_file::FileError;
 use crate::storage::slot_file::{BODY_BYTES_MAX, Slot, SlotFile};
 use foldhash::{HashMap, HashSet};
-use futures_util::future::{FutureExt, join_all};
+use futures_util::future::{FutureExt, join_all, select};
 use parking_lot::Mutex;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -163,6 +164,8 @@ impl DraftGate {
         let lost = &mut self.state.lock().lost;
         lost.entry(vote.key.token()).or_default().push((vote, logged));
         self.has_lost.notify_one();
+        self.log.needs_fsync.store(true, SeqCst);
+        self.log.has_lost.notify_one();
         self.lost_keys.store(lost.len(), SeqCst);
     }
 
@@ -335,7 +338,13 @@ pub type Logged = SmallVec<[Arc<Slot>; 1]>;
 ///
 /// They have a file of their own, so that a draft waits neither for this node's commits nor for its fsyncs.
 #[derive(Default)]
-pub struct DraftLog(OnceLock<Arc<SlotFile>>);
+pub struct DraftLog {
+    file: OnceLock<Arc<SlotFile>>,
+    /// Whether a vote has been lost since the last fsync.
+    needs_fsync: AtomicBool,
+    /// Wakes the task that [maintains](DraftLog::maintain) the file.
+    has_lost: Notify,
+}
 
 /// Encoded votes, divided into records.
 #[derive(Default)]
@@ -367,13 +376,13 @@ impl DraftLog {
                 found(vote, logged.clone());
             }
         })?;
-        self.0.get_or_init(|| file);
+        self.file.get_or_init(|| file);
         Ok(())
     }
 
     /// Logs votes. This blocks if the disk hangs.
     pub fn write(&self, records: &Records) -> io::Result<Logged> {
-        let (file, mut logged) = (self.0.get().ok_or(io::ErrorKind::NotFound)?, Logged::new());
+        let (file, mut logged) = (self.file.get().ok_or(io::ErrorKind::NotFound)?, Logged::new());
         for record in &records.0 {
             logged.push(Arc::new(file.write(record)?));
         }
@@ -382,14 +391,21 @@ impl DraftLog {
 
     /// Makes the remaining votes durable, because a node that has stopped cleanly trusts its disk after a reboot.
     pub fn sync(&self) -> io::Result<()> {
-        self.0.get().map_or(Ok(()), |file| file.sync())
+        self.file.get().map_or(Ok(()), |file| file.sync())
     }
 
-    /// Erases the released votes, forever.
-    pub async fn keep_erasing(&self) {
+    /// Erases the released votes and fsyncs the lost ones, forever. A lost vote can block its key for as long as a node is
+    /// down, so a later power failure must not take it.
+    pub async fn maintain(&self) {
         loop {
-            ticks::pause(ERASE_INTERVAL).await;
-            if let Some(file) = self.0.get().filter(|file| file.has_released()).cloned() {
+            select(pin!(self.has_lost.notified()), pin!(ticks::pause(ERASE_INTERVAL))).await;
+            let Some(file) = self.file.get().cloned() else { continue };
+            if self.needs_fsync.swap(false, SeqCst) && !is_broken(Mutation::LostVotesNotSynced) {
+                if let Ok(Err(error)) = spawn_blocking(move || file.sync()).await {
+                    tracing::warn!(%error, "could not fsync the record of interrupted writes; will retry; check this node's disk");
+                    self.needs_fsync.store(true, SeqCst);
+                }
+            } else if file.has_released() {
                 // A vote that remains is harmless.
                 let _ = spawn_blocking(move || file.erase_released()).await;
             }
