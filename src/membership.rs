@@ -274,6 +274,7 @@ enum Command {
     NeedsVote { w: usize, done: oneshot::Sender<bool> },
     SetPolicy { index: u8, policy: Policy, done: Done },
     DrawFlushLine { databases: u16, done: oneshot::Sender<Result<FlushLine, String>> },
+    Broadcast(Done),
     Flush { line: FlushLine, done: Done },
     Swap { pair: (u8, u8), done: Done },
     Announce { announced_address: AnnouncedAddress, done: oneshot::Sender<Result<(), String>> },
@@ -370,9 +371,18 @@ impl Membership {
                     link.dialed().await;
                 }
             }
-            self.clock_checked(limit).await;
+            tokio::join!(self.clock_checked(limit), self.show_resets());
         };
         drop(timeout(limit, catching_up).await);
+    }
+
+    /// Sends this node's state to its peers. Those that have just started too refuse its commands until they have seen that
+    /// it knows their [`resets`].
+    async fn show_resets(&self) {
+        if self.resets.digest() != 0 {
+            // A peer that does not respond compares its state with this node's later.
+            let _ = self.change_everywhere(Command::Broadcast, "").await;
+        }
     }
 
     /// Records that a node has connected to this one. If the link to that node is backing off, it reconnects now.

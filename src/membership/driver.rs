@@ -397,6 +397,7 @@ impl Driver {
                 drop(spawn(broadcast::announce_leaving(self.reachable(), message, done)));
             }
             Command::DrawFlushLine { databases, done } => self.draw_flush_line(databases, done),
+            Command::Broadcast(done) => self.broadcast(Ok(()), done),
             Command::Flush { line, done } => {
                 let saved = self.flush(line).await;
                 self.broadcast(saved, done);
