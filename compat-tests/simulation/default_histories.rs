@@ -2,7 +2,7 @@
 
 use crate::faults::{End, Fault};
 use crate::harness::resp::Value;
-use crate::histories::{History, run_history, with_defaults};
+use crate::histories::{History, run_history, with_anti_entropy, with_defaults};
 use crate::round_trips::commands;
 use crate::run::{Run, TIMING};
 use dynamis::domain::fault_injection::Mutation;
@@ -12,6 +12,7 @@ use dynamis::domain::key::StorageKey;
 pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::ExpiryIsNoWrite, a_read_finds_an_expired_key),
     (Mutation::IncrementsAreNoVersions, a_merge_has_not_seen_an_increment),
+    (Mutation::CountsReplaced, both_sides_of_a_partition_increment),
     (Mutation::UnawarePeersAreServed, a_swap_cannot_reach_one_node),
     (Mutation::CommitForgetsFlush, || the_executor_of_a_flush_dies(1_000).map(drop)),
     (Mutation::ScansSeeHalfCommits, a_key_is_renamed_during_scans),
@@ -20,6 +21,22 @@ pub const HISTORIES: &[(Mutation, History)] = &[
 fn expect(run: &mut Run, node: usize, line: &str, expected: &str) -> Result<(), String> {
     let reply = run.ask(node, &Vec::from_iter(line.split(' ')))?.to_string();
     if reply == expected { Ok(()) } else { Err(format!("{line} returned {reply} instead of {expected}")) }
+}
+
+/// Increments merge only where no majority orders them, so this history gives the defaults up for weak quorums.
+fn both_sides_of_a_partition_increment() -> Result<(), String> {
+    let mut run = with_anti_entropy(3, 500)?;
+    run.ask(0, &["SET", "n", "100"])?;
+    ["R", "W"].into_iter().try_for_each(|quorum| run.set_option("0", quorum, "1"))?;
+    run.pass(2_000)?;
+    let split = Fault::Split(vec![2]);
+    run.begin(&split);
+    run.pass(6_000)?;
+    run.ask(0, &["INCRBY", "n", "1"])?;
+    run.ask(2, &["INCRBY", "n", "10"])?;
+    run.end(&split);
+    run.pass(10_000)?;
+    (0..3).try_for_each(|node| expect(&mut run, node, "INCRBY n 0", ":111"))
 }
 
 fn a_read_finds_an_expired_key() -> Result<(), String> {

@@ -106,15 +106,14 @@ const CAUGHT_BY: &[(Mutation, &[u64])] = &[
     (Mutation::MergeDropsSibling, &[0, 1, 2]),
     (Mutation::PutIsMerge, &[0, 1, 2]),
     (Mutation::ActorSurvivesCrash, &[3, 18, 19, 25]),
-    (Mutation::HintForgotten, &[13, 11, 24, 94, 107]),
+    (Mutation::HintForgotten, &[12, 13, 11, 24, 94, 107]),
     (Mutation::ExchangeSkipsLeaves, &[0, 1, 2, 5, 6]),
     (Mutation::ReapsByTimer, &[5, 2, 13, 15, 84]),
-    (Mutation::CountsReplaced, &[15, 7, 23]),
     (Mutation::ChangesAppliedUnseen, &[13, 21, 37, 45, 53, 61]),
     (Mutation::FallbacksReportAbsent, &[12, 6, 28, 54, 60, 76]),
     (Mutation::WriteReturnsWholeContext, &[0]),
     (Mutation::IdsInContexts, &[1, 0]),
-    (Mutation::RetrySkipsQuorum, &[31]),
+    (Mutation::RetrySkipsQuorum, &[16, 31]),
 ];
 
 /// Runs a seed.
