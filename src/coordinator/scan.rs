@@ -16,6 +16,7 @@ mod isolation;
 pub(super) mod local_keys;
 
 use super::caller::CallerState;
+use super::peers::RETRY_PAUSE;
 use super::request::placement::{among_voters, candidates_in, read_quorum, readable, typical_us, with_r};
 use super::snapshot::{Snapshot, flush_digest};
 use super::transaction::flush_record;
@@ -39,7 +40,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How many keys are read in one batch when copies differ.
 const READS_MAX: usize = 512;
@@ -296,7 +297,16 @@ impl Scan {
                 }
             }
         };
-        let pages = self.survey(view, ranges, ask).await?.into_iter().map(|(asked, page)| {
+        let deadline = Instant::now() + self.coordinator.request_timeout() / 2;
+        // After a flush or swap, peers decline this node's requests until they have seen that it knows of it.
+        let may_be_declined = || self.coordinator.membership().resets.digest() != 0 && Instant::now() < deadline;
+        let pages = loop {
+            match self.survey(view, ranges, &ask).await {
+                Err(Failure::ReadShort { .. }) if may_be_declined() => sleep(RETRY_PAUSE).await,
+                surveyed => break surveyed?,
+            }
+        };
+        let pages = pages.into_iter().map(|(asked, page)| {
             let sparse = if may_skip(&asked) { slots_of(&asked) } else { Vec::new() };
             NodePage { page, from_fallback: asked.from_fallback, sparse }
         });
