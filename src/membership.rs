@@ -376,8 +376,8 @@ impl Membership {
         drop(timeout(limit, catching_up).await);
     }
 
-    /// Sends this node's state to its peers. Those that have just started too refuse its commands until they have seen that
-    /// it knows their [`resets`].
+    /// Sends this node's state to its peers. A peer that has also just started refuses this node's commands until it has
+    /// seen that both know the same [`resets`].
     async fn show_resets(&self) {
         if self.resets.digest() != 0 {
             // A peer that does not respond compares its state with this node's later.

@@ -235,8 +235,8 @@ fn confirming_read(expiry: &Expiry) -> Option<Operation> {
     Some(Operation::new(expiry.key.clone(), kind))
 }
 
-/// Whether the key has expired, rather than been deleted before its deadline `at_ms`. A later tombstone is the one that a read
-/// writes when it finds the key expired, as the confirming read does. A key that has been garbage-collected everywhere has expired too.
+/// Whether the key has expired, rather than been deleted before its deadline `at_ms`. The confirming read deletes an
+/// expired key, so a tombstone from after the deadline counts as an expiry. So does a key that has been garbage-collected.
 fn has_expired(head: &Metadata, at_ms: u64, now_ms: u64) -> bool {
     match State::until_ms_of(head) {
         0 => head.siblings.iter().map(|tombstone| tombstone.dot.hlc.ms()).max().is_none_or(|latest| latest >= at_ms),

@@ -9,7 +9,8 @@
 //! - A scan in a transaction sees that transaction's writes and flushes.
 //! - In a step, home nodes skip the slots in which they have no key, so other databases and deleted keys cost little.
 //! - A step is bounded: its pages limit its keys and bytes, and `request-timeout-ms` limits the listing and,
-//!   separately, the reads.
+//!   separately, the reads. In a cluster that has ever been flushed or swapped, a listing that too few nodes answer is
+//!   retried for up to half of that time.
 
 pub mod count;
 mod isolation;

@@ -4,7 +4,8 @@
 //! - An attempt starts after all earlier commands have their replies, and ends its batch. If it finds nothing, its
 //!   request is kept for the next batch, which the connection starts when the client's
 //!   [waiter](crate::session::waiters::Waiter) is woken. Permissions and pauses therefore apply to each attempt.
-//! - An attempt that fails in an outage without taking anything counts as one that found nothing.
+//! - An attempt that fails in an outage without taking anything counts as one that found nothing. If all attempts fail,
+//!   the timeout returns the last error instead of nil.
 //! - Only the last attempt is counted in the statistics, and a timeout never interrupts an attempt.
 //! - Popped elements are [logged](crate::coordinator::deliveries) before their transaction commits.
 //! - Inside `EXEC` or a script, a blocking command runs once, like any other.
