@@ -375,11 +375,15 @@ impl<V: Value> Get<V> {
         let is_durable = |home: &Candidate| home.node != self.me || self.own == OwnCopy::Counts;
         let holders = others().filter(|(home, state)| matches!(state, State::Answered(_)) && is_durable(home)).count();
         let spares = others().filter(|(home, state)| home.reachable && !matches!(state, State::Answered(_)));
+        // This node's copy can still count once it is fsynced. That is tried last, because its disk may be the slow one.
+        let syncing = others().filter(|(home, state)| {
+            home.node == self.me && self.own == OwnCopy::Syncing && matches!(state, State::Answered(_))
+        });
         Repair {
             missing: if is_monotonic { homes().count().div_ceil(2).saturating_sub(holders) } else { 0 },
             awaited: stale.len(),
             sloppy: self.wanted.sloppy,
-            spares: spares.rev().map(|(home, _)| home.node).collect(),
+            spares: spares.chain(syncing).rev().map(|(home, _)| home.node).collect(),
         }
     }
 
@@ -503,6 +507,19 @@ mod tests {
         }
         let mut optional = get.repair(&[1], false);
         assert_eq!((optional.answered(false), optional.verdict()), (None, Verdict::Won));
+    }
+
+    #[test]
+    fn a_repair_that_fails_waits_for_the_fsync_of_the_own_copy() {
+        let (mut get, _) = Get::<Bytes>::start(0, candidates("HHH"), wanted(2, false)).unwrap();
+        get.answered(&key(), 0, Digest(0), Some(object(7, 5)));
+        get.set_own_copy(OwnCopy::Syncing);
+        assert_eq!(get.hedge().as_slice(), [2]);
+        get.answered(&key(), 1, Digest(0), Some(Object::default()));
+        get.answered(&key(), 2, Digest(0), Some(object(7, 5)));
+        let mut repair = get.repair(&get.stale(&key()), true);
+        assert_eq!((repair.answered(false), repair.verdict()), (Some(0), Verdict::Pending));
+        assert_eq!((repair.answered(true), repair.verdict()), (None, Verdict::Won));
     }
 
     #[test]
