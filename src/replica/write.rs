@@ -404,7 +404,9 @@ impl Replica {
             if after.strings() > 1 {
                 self.note_siblings(key, after);
             }
-            if self.merges_regions(key.database()) && after.has_new_collision(before, self.clock.now_ms()) {
+            if self.merges_regions(key.database())
+                && after.has_new_collision(before, self.clock.now_ms(), self.gc_watermark_max())
+            {
                 self.stats.region_collisions.fetch_add(1, Ordering::Relaxed);
             }
         }

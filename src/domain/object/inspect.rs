@@ -85,9 +85,14 @@ impl<V: Value> Object<V> {
     }
 
     /// Whether a string that was created only because the key was absent has met a concurrent write since `before`.
-    pub fn has_new_collision(&self, before: &Object<V>, now_ms: u64) -> bool {
+    ///
+    /// A tombstone up to `collected` does not count, because the creator may have seen and then garbage-collected it.
+    pub fn has_new_collision(&self, before: &Object<V>, now_ms: u64, collected: Hlc) -> bool {
         let is_write = |sibling: &&Sibling<V>| {
-            sibling.name.is_none() && sibling.removed_at().is_none() && sibling.expiry.1.is_none_or(|at| at > now_ms)
+            (sibling.value.is_some() || sibling.dot.hlc > collected)
+                && sibling.name.is_none()
+                && sibling.removed_at().is_none()
+                && sibling.expiry.1.is_none_or(|at| at > now_ms)
         };
         let writes = || self.siblings.iter().filter(is_write);
         writes().nth(1).is_some()
@@ -129,5 +134,22 @@ impl<V: Value> Object<V> {
     pub fn has_expiry(&self) -> bool {
         let deadlines = self.deadlines();
         self.siblings.iter().any(|sibling| sibling.value.is_some() && deadlines.register(sibling).1.is_some())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::domain::key::StorageKey;
+    use crate::domain::object::request::{actor_of, transaction_epoch};
+    use crate::domain::object::test_support::{concurrent, sibling};
+
+    #[test]
+    fn a_tombstone_that_the_creator_may_have_collected_is_no_collision() {
+        let epoch = transaction_epoch(&StorageKey::any(0, b"lock"), Some("eu"));
+        let dot = Dot { hlc: Hlc(20), actor: actor_of(NodeTag(2), epoch) };
+        let (tombstone, created) = (sibling(1, 10, None, None), Sibling { dot, ..sibling(2, 20, Some("v"), None) });
+        let (before, after) = (concurrent([tombstone.clone()]), concurrent([tombstone, created]));
+        assert_eq!([9, 10].map(|collected| after.has_new_collision(&before, 0, Hlc(collected))), [true, false]);
     }
 }
