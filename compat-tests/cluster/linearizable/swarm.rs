@@ -36,16 +36,24 @@ const FIXED_SEEDS: RangeInclusive<u64> = 1..=5;
 
 /// Runs all scenarios, and panics afterwards if some have failed.
 fn run_all(scenarios: impl Iterator<Item = Scenario>) -> Routes {
-    let (mut routes, mut failed, mut count) = (Routes::default(), Vec::new(), 0);
+    let (mut routes, mut failed, mut findings, mut count) = (Routes::default(), Vec::new(), Vec::new(), 0);
     for scenario in scenarios {
         count += 1;
         routes.allow(&scenario);
-        if !run::passes(&scenario, &mut routes) {
+        if let Err(found) = run::run(&scenario, &mut routes) {
             failed.push(scenario.seed.to_string());
+            findings.extend(found);
         }
     }
     println!("\nThe routes that ran during the faults of {count} seeds:\n{routes}");
-    assert!(failed.is_empty(), "{} of {count} seeds failed: SWARM_SEEDS={}", failed.len(), failed.join(","));
+    // A summary of the output keeps only what follows the panic.
+    assert!(
+        failed.is_empty(),
+        "{} of {count} seeds failed: SWARM_SEEDS={}\n{}",
+        failed.len(),
+        failed.join(","),
+        findings.join("\n")
+    );
     routes
 }
 

@@ -17,6 +17,7 @@ use crate::harness::random::Random;
 use crate::harness::resp::{Connection, request};
 use crate::harness::still_disk::StillDisk;
 use crate::harness::{node, wait};
+use std::any::Any;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -39,29 +40,37 @@ const MEMORY_MIB_MAX: u64 = 256;
 const STREAM_BATCHES: usize = 500;
 const BATCH_ENTRIES: usize = 200;
 
-/// Runs a scenario, and prints a line for each step. After a failure, it saves the histories and the nodes' logs.
-pub fn passes(scenario: &Scenario, routes: &mut Routes) -> bool {
+/// Runs a scenario, and prints a line for each step. After a failure, it saves the histories and the nodes' logs, and
+/// returns the findings.
+pub fn run(scenario: &Scenario, routes: &mut Routes) -> Result<(), Vec<String>> {
     println!("\n{scenario}");
-    let Ok(mut run) = catch_unwind(|| Run::start(scenario)) else { return false };
+    let mut run = catch_unwind(|| Run::start(scenario)).map_err(|panic| vec![message_of(&*panic)])?;
     let finished = catch_unwind(AssertUnwindSafe(|| {
         scenario.steps.iter().enumerate().for_each(|(number, step)| run.suffer(number, *step, routes));
         run.converge();
     }));
-    let (mut details, has_failed) = (std::mem::take(&mut run.details), run.has_failed);
+    let (mut details, mut findings) = (std::mem::take(&mut run.details), std::mem::take(&mut run.findings));
     for (at, node) in run.cluster.nodes.iter().enumerate().filter(|(_, node)| node.log.exists()) {
         details.push(format!("== the log of node {at}\n{}", node.log()));
     }
     // Dropping a node checks its log for panics.
-    let has_passed = catch_unwind(AssertUnwindSafe(|| drop(run))).is_ok() && finished.is_ok() && !has_failed;
-    if !has_passed {
+    let dropped = catch_unwind(AssertUnwindSafe(|| drop(run)));
+    findings.extend([finished, dropped].into_iter().filter_map(Result::err).map(|panic| message_of(&*panic)));
+    if !findings.is_empty() {
         let logs = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/tests/logs");
         let file = logs.join(format!("swarm-{}.log", scenario.seed));
         std::fs::create_dir_all(logs)
             .and_then(|()| std::fs::write(&file, details.join("\n")))
             .expect("a log can be written");
         println!("Seed {} FAILED. Its histories and logs are in {}", scenario.seed, file.display());
+        return Err(findings);
     }
-    has_passed
+    Ok(())
+}
+
+fn message_of(panic: &(dyn Any + Send)) -> String {
+    let text = panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
+    text.unwrap_or("the test has panicked").to_owned()
 }
 
 /// What a pair with these home nodes is promised. `affected` holds the faulty node, or both ends of the broken link.
@@ -90,7 +99,8 @@ struct Run<'a> {
     /// The home nodes of some hash tags in the current ring. Asking for them takes a round trip.
     tags: HashMap<usize, Vec<usize>>,
     details: Vec<String>,
-    has_failed: bool,
+    /// Each failed step, followed by what was wrong.
+    findings: Vec<String>,
 }
 
 impl<'a> Run<'a> {
@@ -152,7 +162,7 @@ impl<'a> Run<'a> {
             homes,
             tags: HashMap::new(),
             details,
-            has_failed: false,
+            findings: Vec::new(),
         }
     }
 
@@ -359,7 +369,9 @@ impl<'a> Run<'a> {
         let line = format!("{verdict} {title}: {report}; peak {peak_mib} MiB");
         println!("{line}");
         findings.iter().for_each(|finding| println!("    {finding}"));
-        self.has_failed |= !findings.is_empty();
+        if !findings.is_empty() {
+            self.findings.extend([line.clone()].into_iter().chain(findings));
+        }
         self.details.extend([format!("== {line}\n{stalls:?}"), report.details(describe)]);
         let is_used = |key: &&String| report.operations.iter().any(|operation| operation.action.uses(key));
         self.details.extend(self.clients.keys().filter(is_used).map(|key| describe(key)));
