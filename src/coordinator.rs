@@ -50,6 +50,7 @@
 //!   second after its node has last renewed it, and a command gets `BUSY` if it cannot begin one within the limit for a lock.
 //! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
+pub mod previous_release;
 pub mod caller;
 pub mod request;
 pub mod first_homes;
@@ -104,6 +105,7 @@ use interest::Interests;
 use ledger::Ticket;
 use parking_lot::{Mutex, ReentrantMutex};
 use peers::Peers;
+use previous_release::InPlace;
 use pubsub::PubSub;
 use request::acks::AckLog;
 use request::catch_up::CatchUps;
@@ -136,10 +138,8 @@ pub struct Caller<'a> {
     pub state: Option<&'a CallerState>,
     /// The caller's memory budget for large values. With `None`, they are neither counted nor limited.
     pub read_budget: Option<&'a Arc<ReadBudget>>,
-    /// Whether the caller is a transaction that holds the locks of all the keys, so that it must not wait for them.
-    pub holds_locks: bool,
-    /// The time at which such a transaction of release 0.8 began. No key may expire between its commands.
-    pub frozen_ms: Option<u64>,
+    /// The transaction of the previous release for which the operations run, if any.
+    pub in_place: Option<InPlace>,
     /// Identifies a forwarded batch whose writes have to be recorded.
     pub ticket: Option<&'a Arc<Ticket>>,
     /// Whether another node passes the outcomes to its client without [confirming](read_leases) them.
@@ -147,6 +147,12 @@ pub struct Caller<'a> {
 }
 
 impl<'a> Caller<'a> {
+    /// Whether the caller holds the locks of all the keys, so that it must not wait for them.
+    #[inline]
+    pub fn holds_locks(&self) -> bool {
+        self.in_place.is_some()
+    }
+
     /// The log for the acknowledgements of the caller's writes.
     #[inline]
     pub fn acks(&self) -> Option<&'a AckLog> {
@@ -280,7 +286,7 @@ impl Coordinator {
             eviction: Eviction::new(peers.clone()),
             routing: Routing::new(executor.clone(), participant.clone(), forwards.clone(), stats.clone()),
             forwards,
-            pubsub: PubSub::new(peers.clone()),
+            pubsub: PubSub::new(peers.clone(), replica.clone()),
             inquiries: Inquiries::new(peers.clone()),
             interests: Interests::new(peers.clone(), replica.clone()),
             snapshots: Snapshots::new(peers.clone(), replica.clone(), participant.clone()),

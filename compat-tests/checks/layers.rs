@@ -206,6 +206,15 @@ fn no_task_waits_for_one_particular_thread() {
     assert!(faults.is_empty(), "use env::yield_to_ready instead of yield_now: {faults:?}");
 }
 
+/// The rows of the command table name a level too, but only as data for the upgrade gate.
+#[test]
+fn one_file_asks_which_release_a_peer_runs() {
+    let sources = ["coordinator", "command"].into_iter().flat_map(sources);
+    let asking =
+        sources.filter(|source| source.code.contains("Level::V") && !source.path.starts_with("src/command/table"));
+    assert_eq!(Vec::from_iter(asking.map(|source| source.path)), [Path::new("src/coordinator/previous_release.rs")]);
+}
+
 /// The other tests examine only listed modules, so every file and folder must be listed.
 #[test]
 fn every_module_is_listed() {

@@ -93,6 +93,25 @@ fn a_subscriber_that_has_missed_a_message_is_disconnected() {
 }
 
 #[test]
+fn a_subscriber_learns_of_a_missed_message_although_its_publisher_has_crashed() {
+    let mut cluster = Cluster::start_linked(3, &[], 0);
+    let [mut cut_off, mut served] = [2, 1].map(|node| {
+        let mut subscriber = cluster.connect(node);
+        subscriber.done("SUBSCRIBE news");
+        subscriber
+    });
+    cluster.links().cut(&[2], &[0, 1]);
+    cluster.wait_until_reachable(0, &[0, 1]);
+    cluster.connect(0).done("PUBLISH news missed");
+    cluster.nodes[0].kill9();
+    cluster.links().heal(&[2], &[0, 1]);
+    cluster.nodes[0].restart();
+    assert_eq!(cut_off.rest().unwrap(), b"");
+    assert_eq!(served.receive().unwrap().to_string(), r#"["message", "news", "missed"]"#);
+    served.done("PING");
+}
+
+#[test]
 fn an_increment_or_edit_replaces_only_what_it_has_read() {
     for nodes in [1, 3] {
         let cluster = Cluster::start(nodes, &[]);
@@ -168,7 +187,13 @@ fn scans_in_a_transaction_see_its_writes_and_its_flush() {
 fn a_transaction_that_could_not_be_whole_is_refused() {
     let cluster = Cluster::start(3, &[]);
     let mut connection = cluster.connect(0);
-    for lines in ["SET k v, DYN.SET other v", "SET k v, SWAPDB 0 1", "SWAPDB 0 1, FLUSHDB"] {
+    for lines in [
+        "SET k v, DYN.SET other v",
+        "SET k v, SWAPDB 0 1",
+        "SWAPDB 0 1, FLUSHDB",
+        "FUNCTION FLUSH, SET k v",
+        "FLUSHDB, FUNCTION DELETE library",
+    ] {
         let refusal = exec(&mut connection, lines);
         assert!(
             refusal.error().starts_with("EXECABORT ") && refusal.error().contains("nothing was changed"),
@@ -177,6 +202,27 @@ fn a_transaction_that_could_not_be_whole_is_refused() {
     }
     check(&mut connection, &[("DBSIZE", ":0"), ("SET k v", "+OK")]);
     assert_eq!(exec(&mut connection, "GET k, SWAPDB 0 1, EXISTS k").to_string(), r#"["v", +OK, :0]"#);
+}
+
+#[test]
+fn a_failed_commit_undoes_its_select_and_names_what_it_cannot_undo() {
+    for nodes in [1, 3] {
+        let cluster = Cluster::start(nodes, &[("maxmemory", "256mb")]);
+        let (mut connection, offset) = (cluster.connect(0), cluster.info(0, "request_bytes_max") / 8);
+        let too_large = Vec::from_iter((0..6).map(|key| format!("SETRANGE {key} {offset} x"))).join(", ");
+        connection.done("SET first v");
+        let refusal = exec(&mut connection, &format!("SELECT 1, {too_large}"));
+        assert!(refusal.error().contains("nothing was changed"), "{refusal}");
+        check(&mut connection, &[("KEYS *", r#"["first"]"#)]);
+
+        let refusal = exec(&mut connection, &format!("CONFIG SET timeout 600, {too_large}"));
+        assert!(refusal.error().starts_with("NOQUORUM "), "{refusal}");
+        assert!(refusal.error().contains("no key was changed; the transaction's CONFIG SET has run"), "{refusal}");
+        check(&mut connection, &[("CONFIG GET timeout", r#"["timeout", "600"]"#), ("DBSIZE", ":1")]);
+
+        assert_eq!(exec(&mut connection, "SELECT 1, SET second v").to_string(), "[+OK, +OK]");
+        check(&mut connection, &[("KEYS *", r#"["second"]"#)]);
+    }
 }
 
 #[test]

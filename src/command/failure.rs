@@ -53,6 +53,13 @@ pub fn reply(failure: Failure) -> Reply {
     })
 }
 
+/// The reply to an `EXEC` whose commit has failed after this command has changed the server.
+pub fn reply_after(failure: &Failure, command: &str) -> Reply {
+    let (known, state, advice) = (known(failure), in_doubt(failure).unwrap_or("no key was changed"), advice(failure));
+    let command = command.replace('|', " ").to_uppercase();
+    Reply::Error(format!("NOQUORUM {known}; {state}; the transaction's {command} has run and is not undone; {advice}"))
+}
+
 /// The reply to a failed read, including the read that precedes a write.
 pub fn reply_to_read(failure: Failure) -> Reply {
     let advice = if in_doubt(&failure).is_some() { "try again" } else { advice(&failure) };
@@ -120,7 +127,7 @@ pub fn is_temporary(line: &str) -> bool {
     (after_too_few(line).is_some() && !line.contains(DATA_LOST)) || line.starts_with("BUSY ")
 }
 
-/// The rest of an error line that reports too few replicas. An executor of release 0.8 always says `NOREPLICAS`.
+/// The rest of an error line that reports too few replicas. The error of an executor may already say `NOREPLICAS`.
 fn after_too_few(line: &str) -> Option<&str> {
     line.strip_prefix("UNAVAILABLE ").or_else(|| line.strip_prefix("NOREPLICAS "))
 }

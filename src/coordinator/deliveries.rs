@@ -18,6 +18,7 @@
 mod journal;
 
 use super::peers::Peers;
+use super::previous_release;
 use super::transaction::calls::frame_body;
 use super::transaction::participant::Participant;
 use crate::domain::causality::NodeTag;
@@ -27,7 +28,7 @@ use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::message::pops::{Message, Pop, PopId};
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, decode, encode};
-use crate::peer::handshake::Level;
+
 use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;
@@ -162,7 +163,9 @@ impl Deliveries {
     pub async fn log(&self, id: PopId, group: Option<GroupHeader>, popped: &Popped) {
         let (pop, elements) = (Pop { id, group }, Bytes::from(encode(popped)));
         let is_in_cluster = pop.group.is_some();
-        let sync = self.copy_to_old_acceptors(&pop, &elements);
+        let acceptors = pop.other_acceptors().filter_map(|node| self.link(node));
+        let send = |link: &Link, message: Message| link.tell(frame_body(message.body()));
+        let sync = previous_release::send_elements_ahead(acceptors, (&pop, &elements), send);
         let (report, logged) = oneshot::channel();
         self.state.lock().journal.hold(pop, elements, id.origin == self.me(), sync, move || _ = report.send(()));
         self.filled.notify_one();
@@ -170,14 +173,6 @@ impl Deliveries {
         if is_in_cluster {
             let _ = timeout(self.peers.request_timeout(), logged).await;
         }
-    }
-
-    /// Sends the elements ahead to the acceptors of release 0.8, and returns whether there are any. They may miss the message.
-    fn copy_to_old_acceptors(&self, pop: &Pop, elements: &Bytes) -> bool {
-        let links = pop.other_acceptors().filter_map(|node| self.link(node));
-        let old = Vec::from_iter(links.filter(|link| link.is_up() && !link.supports(Level::V9)));
-        old.iter().for_each(|link| link.tell(frame_body(Message::Hold(pop.clone(), elements.clone()).body())));
-        !old.is_empty()
     }
 
     /// The pops that a request may commit, with their elements.

@@ -9,6 +9,7 @@
 //! - A node of release 0.8 cannot hold anything back, and is treated as if it did.
 
 use super::barrier::Barrier;
+use super::previous_release;
 use super::transaction::participant::Participant;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::hold::{Held, Request, Response, Step};
@@ -17,7 +18,7 @@ use crate::dynamo::message::transaction::decode;
 use crate::membership::NotDone;
 use crate::membership::resets::ResetDigest;
 use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
+
 use crate::peer::link::Link;
 use crate::runtime::env::{random_u64, spawn};
 use futures_util::future::join_all;
@@ -121,7 +122,7 @@ impl Hold {
             }
             if let Step::Begin(..) = step {
                 let links = self.nodes.iter().filter_map(|node| view.node_of_tag(*node)?.link.clone());
-                self.links = links.filter(|link| link.supports(Level::V9)).collect();
+                self.links = links.filter(|link| previous_release::is_upgraded(link)).collect();
             }
             let mut is_quiet = own == Response::Quiet;
             for (node, response) in self.ask(step).await {

@@ -8,7 +8,7 @@ use super::request::voted::voter::{self, Trailer};
 use super::transaction::admission::Access;
 use super::transaction::calls::{frame_body, spawn_work};
 use super::transaction::participant::logged_drafts::vote_in;
-use super::{Caller, Coordinator, holds};
+use super::{Caller, Coordinator, holds, previous_release};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::Token;
 use crate::dynamo::message::control::{Control, Refusal};
@@ -119,7 +119,7 @@ fn not_yet(body: &Bytes, answer: Responder) {
     }
     let [DATA, kind, ..] = body[..] else { return };
     let (Some(kind), mut rest) = (RequestKind::from_byte(kind), body.slice(2..)) else { return };
-    if kind != RequestKind::ForwardLockedAt || take_trailer::<u64>(&mut rest).is_ok() {
+    if let Ok((kind, _)) = previous_release::translate(kind, &mut rest) {
         decline(kind, &rest, answer);
     }
 }
@@ -130,7 +130,6 @@ fn decline(kind: RequestKind, rest: &Bytes, answer: Responder) {
     match kind {
         RequestKind::Replicate
         | RequestKind::Put
-        | RequestKind::PutLocked
         | RequestKind::ReadOnly
         | RequestKind::SharedRead
         | RequestKind::SloppyPut
@@ -143,11 +142,7 @@ fn decline(kind: RequestKind, rest: &Bytes, answer: Responder) {
             let count = read_requests(rest).map_or(0, |requests| voter::keys(&requests).count());
             answer.send(refusals(count));
         }
-        RequestKind::Forward
-        | RequestKind::ForwardLocked
-        | RequestKind::ForwardLockedAt
-        | RequestKind::LeasedRead
-        | RequestKind::SharedForward => {
+        RequestKind::Forward | RequestKind::LeasedRead | RequestKind::SharedForward => {
             if let Ok(operations) = forward::read_request(rest) {
                 let refused = vec![Outcome::Failed(Failure::NotHome); operations.len()];
                 answer.send(forward::answer_body(&refused));
@@ -187,9 +182,8 @@ fn control(coordinator: &Coordinator, from: NodeId, body: &[u8], answer: crate::
 fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) -> Result<(), Damaged> {
     use RequestKind as Kind;
     let (kind, mut body) = (Kind::from_byte(frame[1]).ok_or(Damaged::Malformed("kind of request"))?, frame.slice(2..));
-    let frozen_ms = if kind == Kind::ForwardLockedAt { Some(take_trailer(&mut body)?) } else { None };
+    let (kind, in_place) = previous_release::translate(kind, &mut body)?;
     let (kind, ticket, trailer) = match kind {
-        Kind::ForwardLockedAt => (Kind::ForwardLocked, None, Trailer::default()),
         Kind::TaggedForward => (Kind::Forward, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
         Kind::SharedForward => (kind, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
         Kind::TaggedExecute => (Kind::Execute, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
@@ -201,16 +195,7 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         }
         kind => (kind, None, Trailer::default()),
     };
-    let writes = matches!(
-        kind,
-        Kind::Put
-            | Kind::SloppyPut
-            | Kind::Draft
-            | Kind::PutLocked
-            | Kind::Forward
-            | Kind::ForwardLocked
-            | Kind::SharedForward
-    );
+    let writes = matches!(kind, Kind::Put | Kind::SloppyPut | Kind::Draft | Kind::Forward | Kind::SharedForward);
     let reads = matches!(
         kind,
         Kind::ReadOnly
@@ -231,13 +216,14 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
     match kind {
         Kind::Draft => voter::serve(node, from.tag(), read_requests(&body)?, trailer, answer),
         Kind::Failover => serve_failover(node, from, read(&body)?, answer),
+        Kind::Put if in_place.is_some() => replicate(&node, read_requests(&body)?, true, answer),
         Kind::Put | Kind::ReadOnly | Kind::SloppyPut | Kind::SloppyRead => {
             let access = Access { only_reads: reads, may_overtake: matches!(kind, Kind::SloppyPut | Kind::SloppyRead) };
             replicate_when_unlocked(node, from.tag(), read_requests(&body)?, access, answer)
         }
-        Kind::Replicate | Kind::PutLocked => replicate(&node, read_requests(&body)?, kind == Kind::PutLocked, answer),
-        Kind::Forward | Kind::ForwardLocked => {
-            let caller = Caller { holds_locks: kind == Kind::ForwardLocked, frozen_ms, ..Caller::default() };
+        Kind::Replicate => replicate(&node, read_requests(&body)?, false, answer),
+        Kind::Forward => {
+            let caller = Caller { in_place, ..Caller::default() };
             run_forwarded(node, forward::read_request(&body)?, caller, ticket, answer)
         }
         Kind::LeasedRead => {

@@ -32,6 +32,7 @@ use crate::dynamo::message_order::{Delivered, Marks, Unconfirmed};
 use crate::membership::view::{Node, View};
 use crate::peer::link::{CallError, Link};
 use crate::peer::listener::Responder;
+use crate::replica::Replica;
 use crate::util::codec::body::Body;
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -97,9 +98,10 @@ pub struct PubSub {
 }
 
 impl PubSub {
-    pub(super) fn new(peers: Peers) -> Arc<PubSub> {
+    pub(super) fn new(peers: Peers, replica: Arc<Replica>) -> Arc<PubSub> {
         let (subscribers, audience, announcer, subscribed, confirmed) = Default::default();
-        let (unconfirmed, responded, recorded, missed) = Default::default();
+        let (unconfirmed, responded, recorded) = Default::default();
+        let missed = missed::Missed::open(peers.clone(), replica);
         Arc::new(PubSub {
             peers,
             subscribers,
@@ -116,7 +118,7 @@ impl PubSub {
 
     /// Tells other nodes which messages they have missed, forever.
     pub(super) async fn report_missed(&self) {
-        self.missed.report(&self.peers).await;
+        self.missed.report(|node| self.unconfirmed.lock().is_behind(node, Instant::now())).await;
     }
 
     /// Connects the registry of this node's subscribers. Until then there are none. A second call changes nothing.
@@ -163,10 +165,11 @@ impl PubSub {
             let number = self.unconfirmed.lock().send(id, sent + self.patience());
             marks.insert(id, number);
             let done = move |response: Result<Bytes, CallError>| {
-                pubsub.confirm(id, number);
+                // The miss is noted first, so that a caller that the confirmation releases waits for its fsync.
                 if response.is_err() {
                     pubsub.missed.note(id, &header, sent);
                 }
+                pubsub.confirm(id, number);
                 let count = response.ok().and_then(|count| count.as_ref().try_into().ok()).map(u64::from_le_bytes);
                 if count == Some(0) {
                     pubsub.audience.lock().wasted(id);
@@ -181,11 +184,13 @@ impl PubSub {
             counts.extend((!node.is_distant).then_some(count));
             self.update_list(node, link);
         }
+        let pubsub = self.clone();
         Box::pin(async move {
             let mut received = here;
             for count in counts {
                 received += count.await.unwrap_or(0);
             }
+            pubsub.missed.synced(pubsub.patience()).await;
             received
         })
     }
@@ -211,13 +216,19 @@ impl PubSub {
         self.responded.notify_waiters();
     }
 
-    /// Waits until the other nodes have queued some messages for their subscribers, or are behind.
+    /// Waits until the other nodes have queued some messages for their subscribers, or are recorded as being behind.
     pub async fn delivered(&self, marks: &Marks) {
         loop {
             let responded = self.responded.notified();
-            let Some(deadline) = self.unconfirmed.lock().wait_until(marks, Instant::now()) else { return };
+            let Some(deadline) = self.unconfirmed.lock().wait_until(marks, Instant::now()) else { break };
             let _ = timeout_at(deadline, responded).await;
         }
+        for (node, number) in marks {
+            if self.unconfirmed.lock().has_pending(*node, *number) {
+                self.missed.note_overdue(*node);
+            }
+        }
+        self.missed.synced(self.patience()).await;
     }
 
     /// How long a transaction keeps its locks for the sake of another node's subscribers.

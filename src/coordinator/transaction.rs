@@ -45,6 +45,7 @@ use super::pubsub::held::Held;
 use super::request::placement::{hears_a_peer, voter_count};
 use super::request::waits::Times;
 use super::{Caller, Coordinator};
+use crate::coordinator::previous_release;
 use crate::coordinator::transaction::scope::has_regional_voters;
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::policy::Policy;
@@ -57,7 +58,6 @@ use crate::dynamo::transaction::lock_round::{NotLocked, too_few};
 use crate::dynamo::transaction::queue::Sharing;
 use crate::membership::resets::ResetDigest;
 use crate::membership::view::{Node, View};
-use crate::peer::handshake::Level;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::memory_budget::Holder;
 use crate::runtime::memory_budget::policy::Lane;
@@ -527,7 +527,7 @@ async fn try_join(coordinator: &Coordinator, options: &TransactionOptions) -> (M
     let view = coordinator.view();
     let is_within_region = kind == TransactionKind::PlainWrites
         && keys.iter().any(|key| has_regional_voters(&view, key.database()))
-        && coordinator.membership().all_support(Level::V9);
+        && previous_release::is_confirmed(coordinator.membership());
     let scope = Scope::new(&view, options.writes_stream, is_within_region);
     if scope.includes_first_region || is_within_region {
         sharing = sharing.min(Sharing::SameKeys);

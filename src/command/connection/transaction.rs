@@ -12,7 +12,9 @@
 //!   nothing.
 //! - As in Redis, a command that fails inside `EXEC` has an error at its position in the array, and the other commands
 //!   still run.
-//! - `EXEC` is refused if it has a `DYN.*` write, or `SWAPDB` and another write.
+//! - `EXEC` is refused if it has a `DYN.*` write, or combines a write with `SWAPDB` or a change to the function libraries.
+//! - If its commit fails, the connection returns to the database that it had selected before. Administrative commands
+//!   such as `CONFIG SET` are no part of the commit, so the error says that they have run.
 //! - `EXEC` never blocks: a `WAIT` inside it returns the current count.
 //!
 //! # Limitations
@@ -28,15 +30,15 @@ use crate::command::run::collection::excerpt;
 use crate::command::step::Step;
 use crate::command::table::{self, Entry, Group, flag};
 use crate::command::{CommandContext, done, failure};
-use crate::coordinator::Coordinator;
 use crate::coordinator::caller::CallerState;
+use crate::coordinator::{Coordinator, previous_release};
 use crate::domain::causality::Hlc;
 use crate::domain::collection::AccessPattern;
 use crate::domain::key::StorageKey;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::gossip::swaps::{Place, Places};
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
-use crate::peer::handshake::Level;
+
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::transaction::{WatchList, Watched};
@@ -137,16 +139,24 @@ fn to_compare(session: &Session, refuse: impl Fn(&[Request]) -> Option<Reply>) -
 
 /// Why the commands could not take effect together, if they could not.
 fn obstacle_to_atomicity(queue: &[Request]) -> Option<&'static str> {
-    let (mut swaps, mut writes) = (false, false);
+    let (mut swaps, mut changes_functions, mut writes) = (false, false, false);
     for Entry { command, .. } in queue.iter().filter_map(|request| table::find(&request.arguments).entry()) {
         if command.group == Group::Dynamis && command.is(flag::WRITE) {
             return Some("a DYN.* write takes no locks, and cannot be part of a transaction");
         }
-        swaps |= command.swaps_databases();
-        writes |= (command.is(flag::WRITE) && !command.swaps_databases())
-            || (command.runs_script() && !command.is(flag::READONLY));
+        if command.swaps_databases() {
+            swaps = true;
+        } else if command.changes_functions() {
+            changes_functions = true;
+        } else {
+            writes |= command.is(flag::WRITE) || (command.runs_script() && !command.is(flag::READONLY));
+        }
     }
-    (swaps && writes).then_some("SWAPDB cannot be undone, and cannot share a transaction with a write")
+    if swaps && (writes || changes_functions) {
+        return Some("SWAPDB cannot be undone, and cannot share a transaction with a write");
+    }
+    (changes_functions && writes)
+        .then_some("a change to the function libraries cannot be undone, and cannot share a transaction with a write")
 }
 
 /// Reads watched keys without borrowing the session. No other command of the connection runs meanwhile.
@@ -188,10 +198,8 @@ impl WatchedState {
         let now_ms = self.coordinator.now_ms();
         let watched = marks(looks, outcomes, (index, self.places.of(index)), now_ms, gc_watermark);
         let watched = watched.inspect_err(|_| self.watches.fail())?;
-        match self.coordinator.membership().all_support(Level::V9) {
-            true => self.watches.add(watched.into_iter().map(|one| Watched { version: one.version.narrowed(), ..one })),
-            false => self.watches.add(watched),
-        }
+        let version = |version| previous_release::watched_version(self.coordinator.membership(), version);
+        self.watches.add(watched.into_iter().map(|one| Watched { version: version(one.version), ..one }));
         Ok(Reply::Ok)
     }
 

@@ -255,6 +255,16 @@ impl Command {
         self.is(flag::WRITE) && self.name == "swapdb"
     }
 
+    /// Whether it is `FUNCTION LOAD`, `DELETE`, `FLUSH` or `RESTORE`.
+    pub fn changes_functions(&self) -> bool {
+        self.group == Group::Scripting && self.is(flag::WRITE) && !self.runs_script()
+    }
+
+    /// Whether it may change the server at once, even inside a transaction.
+    pub fn bypasses_commit(&self) -> bool {
+        self.is(flag::ADMIN) || self.swaps_databases() || self.changes_functions()
+    }
+
     /// Whether its effect or reply depends on more than its connection and the keys it names.
     pub fn reads_server_state(&self) -> bool {
         self.keys[0].is_none()

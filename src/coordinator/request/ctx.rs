@@ -28,7 +28,7 @@ pub struct Ctx<'a> {
     pub read_budget: Option<&'a Arc<ReadBudget>>,
     /// Whether the batch is [shared](super::shared_batch). Its reads are deferred unless their values are small.
     pub is_shared: bool,
-    /// See [`Caller::frozen_ms`](crate::coordinator::Caller::frozen_ms).
+    /// The time at which a transaction began. No key may expire between its commands.
     pub frozen_ms: Option<u64>,
 }
 

@@ -21,6 +21,7 @@ use super::remote_writes::{RemoteWrite, RemoteWrites};
 use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
 use crate::coordinator::ledger::Ticket;
+use crate::coordinator::previous_release::InPlace;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::object::record::inline_collection_bytes_max;
@@ -54,10 +55,8 @@ pub struct InFlightBatch {
     pub(super) generation: Option<Generation>,
     /// Whether a write that this node cannot store may still go to another one.
     may_leave: bool,
-    /// See [`Caller::holds_locks`].
-    holds_locks: bool,
-    /// See [`Caller::frozen_ms`].
-    frozen_ms: Option<u64>,
+    /// See [`Caller::in_place`].
+    in_place: Option<InPlace>,
     /// See [`Caller::ticket`].
     pub(super) ticket: Option<Arc<Ticket>>,
     /// Whether all the batch's operations are reads, which wait only for transactions that have voted.
@@ -159,7 +158,7 @@ impl InFlightBatch {
             view: &view,
             read_budget: caller.read_budget,
             is_shared: routes.is_shared,
-            frozen_ms: caller.frozen_ms,
+            frozen_ms: caller.in_place.and_then(|transaction| transaction.began_ms),
         });
         dispatch.routes = routes;
         let may_overtake = operations.iter().all(|operation| coordinator.may_overtake(&view, operation));
@@ -226,8 +225,7 @@ impl InFlightBatch {
             deadline: Mutex::new(deadline),
             unanswered: AtomicUsize::new(0),
             generation,
-            holds_locks: caller.holds_locks,
-            frozen_ms: caller.frozen_ms,
+            in_place: caller.in_place,
             ticket: caller.ticket.cloned(),
             only_reads,
             may_overtake,
@@ -370,7 +368,7 @@ impl InFlightBatch {
             view: &self.view,
             read_budget: self.read_budget.as_ref(),
             is_shared: self.is_shared,
-            frozen_ms: self.frozen_ms,
+            frozen_ms: self.in_place.and_then(|transaction| transaction.began_ms),
         }
     }
 
@@ -503,8 +501,7 @@ impl InFlightBatch {
             unanswered: Default::default(),
             generation: None,
             may_leave: false,
-            holds_locks: false,
-            frozen_ms: None,
+            in_place: None,
             ticket: None,
             may_overtake: false,
             only_reads: false,

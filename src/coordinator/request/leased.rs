@@ -43,7 +43,7 @@ fn keep_order(operations: &[Operation], outcomes: &mut [Option<Outcome>]) {
 /// The outcome of each operation that this node can answer alone.
 pub fn read_here(coordinator: &Arc<Coordinator>, operations: &[Operation], caller: Caller<'_>) -> Vec<Option<Outcome>> {
     let (view, leases, replica) = (coordinator.glance(), &coordinator.participant.read_leases, &coordinator.replica);
-    let is_wanted = |operation: &Operation| !caller.holds_locks && may_use_lease(&view, operation);
+    let is_wanted = |operation: &Operation| may_use_lease(&view, operation);
     if !operations.iter().any(is_wanted) {
         return vec![None; operations.len()];
     }
@@ -82,7 +82,7 @@ pub async fn ask_homes(
     let is_wanted = |one: &Operation| may_use_lease(&view, one) && coordinator.replica.lost_slots(&one.key).is_none();
     let others = HashSet::from_iter(operations.iter().filter(|one| !is_wanted(one)).map(|one| one.key.token()));
     let mut positions = BTreeMap::<NodeTag, Vec<usize>>::new();
-    if caller.holds_locks || caller.read_budget.is_some_and(|read_budget| read_budget.is_over()) {
+    if caller.read_budget.is_some_and(|read_budget| read_budget.is_over()) {
         return;
     }
     let mut readers = foldhash::HashMap::default();

@@ -82,12 +82,11 @@ impl<'a> Rounds<'a> {
         let (forwarding, mut first_homes) = match self.attempts.may_forward() {
             true => (
                 self.forwarding,
-                coordinator.first_homes.assign(&operations, not_writing, caller.holds_locks, deadline).await,
+                coordinator.first_homes.assign(&operations, not_writing, caller.holds_locks(), deadline).await,
             ),
             false => (Forwarding::Never, Assignment::default()),
         };
-        let (may_leave, is_stalled) =
-            (forwarding == Forwarding::Once && !caller.holds_locks, coordinator.replica.is_stalled());
+        let (may_leave, is_stalled) = (forwarding == Forwarding::Once, coordinator.replica.is_stalled());
         if may_leave && is_stalled {
             self.forward_locked_reads(&operations, &mut first_homes);
         }
@@ -116,15 +115,15 @@ impl<'a> Rounds<'a> {
         };
         // A batch without writes here needs drafts only to read a key that has an open one.
         let may_draft = self.attempts.may_draft()
-            && !caller.holds_locks
+            && !caller.holds_locks()
             && (first_homes.turn.is_some() || !coordinator.locks.drafts.is_empty())
             && coordinator.can_draft(&[]);
         let is_claimed =
             !self.attempts.is_first_round() && self.attempts.is_claimed(Instant::now(), coordinator.peers.limits());
         let routes = Routes {
             may_draft,
-            may_lock: !caller.holds_locks,
-            keeps_expired: caller.holds_locks || caller.state.is_some_and(CallerState::is_background),
+            may_lock: !caller.holds_locks(),
+            keeps_expired: caller.holds_locks() || caller.state.is_some_and(CallerState::is_background),
             needs_records: caller.ticket.is_some() && !is_claimed,
             is_shared: false,
         };

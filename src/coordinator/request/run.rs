@@ -374,7 +374,7 @@ impl Coordinator {
             return (Box::pin(open.run(self, &operations, caller.read_budget)).await, Waits::default());
         }
         // Only a loaded index shows how many members an operation touches.
-        if !caller.holds_locks && self.is_heavy(&operations) {
+        if !caller.holds_locks() && self.is_heavy(&operations) {
             let begun = Instant::now();
             (heavy, waited) = Box::pin(self.run_heavy(&mut operations, caller)).await;
             deadline += begun.elapsed();

@@ -185,7 +185,7 @@ impl Coordinator {
         let view = self.glance();
         is_small
             && kind.written_bytes() <= WRITE_BYTES_MAX
-            && !caller.holds_locks
+            && !caller.holds_locks()
             && caller.ticket.is_none()
             && !state.is_background()
             && !budget.is_over()

@@ -69,7 +69,7 @@ impl Coordinator {
         operations: impl Iterator<Item = &'a Operation> + Clone,
         caller: Caller<'_>,
     ) -> Option<Pass<'_>> {
-        if caller.holds_locks {
+        if caller.holds_locks() {
             return Some(Pass::default());
         }
         if self.needs_exclusion(operations.clone()) {

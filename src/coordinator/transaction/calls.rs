@@ -1,13 +1,13 @@
 //! Sends the requests of transactions to several nodes at once, this node included, and collects their responses.
 
 use super::participant::Participant;
+use crate::coordinator::previous_release;
 use crate::coordinator::request::placement::has_full_link;
 use crate::dynamo::message::data_plane::{DATA, RequestKind};
 use crate::dynamo::message::transaction::{Request, Response, decode, encode};
 use crate::dynamo::standing::Standing;
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
-use crate::peer::handshake::Level;
 use crate::peer::link::CallError;
 use crate::runtime::env::{boxed, poll_once, spawn};
 use crate::runtime::offload;
@@ -96,7 +96,7 @@ impl<'a> Calls<'a> {
             match node.link.as_ref().filter(|_| node.is_reachable()) {
                 Some(link) => {
                     let body = if !pops.is_empty()
-                        && link.supports(Level::V9)
+                        && previous_release::is_upgraded(link)
                         && pops.iter().any(|(pop, _)| pop.other_acceptors().any(|other| other == node.tag))
                     {
                         frame_body(encode(&(DATA, RequestKind::TransactionWithPops as u8, &pops, request)))

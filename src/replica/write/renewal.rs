@@ -1,7 +1,8 @@
 //! Finds the drafts that renew a key or a hash field, so that it outlives its current deadline.
 //!
-//! Expiry changes no digest, so a voter cannot see that the base of a draft has expired. A late renewal would then
-//! bring back a key that a read has reported as absent.
+//! Expiry changes no digest, so a voter cannot see that the base of a draft has expired. Most reads delete an expired
+//! value, which makes a late renewal fail on its base. Scans, and all reads in best-effort and local databases, only hide
+//! it. Without these rules, a late renewal would bring back a key that they have reported as absent.
 //!
 //! # Contract
 //! - A renewal within [`DRAFT_MARGIN_MS`] of the deadline gets no draft. It runs as a transaction, for which reads wait.

@@ -11,10 +11,10 @@ use crate::command::arguments::{is, timeout_ms, wrong_subcommand};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done, failure};
 use crate::coordinator::Coordinator;
+use crate::coordinator::previous_release;
 use crate::dynamo::message::status::StatusRequest;
 use crate::membership::NotDone;
 use crate::membership::view::Node;
-use crate::peer::handshake::Level;
 use crate::resp::reply::Reply;
 use crate::session::pause::{Held, Pause};
 use bytes::Bytes;
@@ -89,7 +89,7 @@ async fn unconfirmed(coordinator: &Coordinator, request: StatusRequest) -> Vec<S
     let view = coordinator.view();
     let others = view.nodes.iter().filter(|node| node.link.is_some() && !node.is_dead);
     let (asked, unable): (Vec<&Node>, Vec<&Node>) =
-        others.partition(|node| node.link.as_ref().is_some_and(|link| link.supports(Level::V9)));
+        others.partition(|node| node.link.as_deref().is_some_and(previous_release::is_upgraded));
     let responses = coordinator.inquiries.ask_status(&asked, request).await;
     let failed = asked.into_iter().zip(responses).filter_map(|(node, response)| Some((node, response.err()?)));
     let why_unable = |node: &Node| if node.is_reachable() { "it runs an older release" } else { "it is unreachable" };

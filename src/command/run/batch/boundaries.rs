@@ -47,7 +47,11 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                     .await;
             return;
         }
+        let committing = self.isolation.positions();
         self.commit_or_retry().await;
+        if let Some(positions) = committing {
+            self.restore_scope_if_failed(positions.start).await;
+        }
         if next >= self.count() || self.is_closing(next) || self.is_held(next) {
             return;
         }
@@ -109,6 +113,21 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         self.pending[first..first + count].iter_mut().for_each(|one| one.refusal = begun.clone().err().map(Box::new));
         self.timings.read();
         self.now_ms();
+    }
+
+    /// Undoes the `SELECT` or `DYN.QUORUM` of a failed `EXEC`, so that a client that repeats it writes to the same databases.
+    async fn restore_scope_if_failed(&mut self, exec: usize) {
+        let (before, after) = (self.pending[exec].scope, self.session.scope);
+        if self.pending[exec].children.is_none()
+            || (before.database, before.r, before.w) == (after.database, after.r, after.w)
+        {
+            return;
+        }
+        self.settle().await;
+        // An `EXEC` with children has a reply of its own only if its commit has failed.
+        if self.pending[exec].reply.is_some() {
+            self.session.scope = before;
+        }
     }
 
     /// Whether a command needs a transaction of its own.

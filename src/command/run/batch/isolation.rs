@@ -146,6 +146,17 @@ pub fn options(
     })
 }
 
+/// The reply of the request at a position, whose commit has failed.
+fn failed_reply(pending: &[PendingReply], at: usize, failed: &Failure) -> Reply {
+    let (first, count) = pending[at].children.unwrap_or_default();
+    let succeeded =
+        pending[first..first + count].iter().filter(|child| !matches!(child.reply, None | Some(Reply::Error(_))));
+    match succeeded.filter_map(|child| child.found).find(|entry| entry.command.bypasses_commit()) {
+        Some(entry) => failure::reply_after(failed, &entry.name),
+        None => failure::reply(failed.clone()),
+    }
+}
+
 impl Isolation {
     /// Whether a transaction holds its locks.
     pub fn is_open(&self) -> bool {
@@ -238,8 +249,11 @@ impl Isolation {
     pub async fn settle(&mut self, pending: &mut [PendingReply]) {
         for (positions, commit) in std::mem::take(&mut self.commits) {
             if let Err(failed) = commit.into_inner().await {
-                let ran = pending[positions].iter_mut().filter(|pending_reply| !pending_reply.rejected);
-                ran.for_each(|pending_reply| pending_reply.reply = Some(failure::reply(failed.clone())));
+                for at in positions {
+                    if !pending[at].rejected {
+                        pending[at].reply = Some(failed_reply(pending, at, &failed));
+                    }
+                }
                 self.failure = Some(failed);
             }
         }

@@ -108,7 +108,7 @@ impl Coordinator {
     pub(in crate::coordinator::request) fn run_locally(
         self: &Arc<Self>,
         operations: &[Operation],
-        Caller { read_budget, frozen_ms, .. }: Caller<'_>,
+        Caller { read_budget, in_place, .. }: Caller<'_>,
         receive: Receive<'_>,
     ) -> Option<Uncommitted> {
         // The epoch must be entered before the view is read. A ring change waits only for earlier epochs.
@@ -136,6 +136,7 @@ impl Coordinator {
         }
         let mut uncommitted = Uncommitted { batch: Batch::new(), epoch, writes: 0, unsynced: UnsyncedReads::default() };
         note_taken();
+        let frozen_ms = in_place.and_then(|transaction| transaction.began_ms);
         let (ctx, mut reads) = (Ctx { coordinator: self, view: &view, read_budget, is_shared: false, frozen_ms }, 0);
         let Uncommitted { batch, writes, unsynced, .. } = &mut uncommitted;
         let mut keys = operations.iter().map(|operation| operation.key.as_bytes());

@@ -55,7 +55,7 @@ impl InFlightBatch {
         if ready.is_empty() {
             return;
         }
-        let is_exempt = self.holds_locks || is_broken(Mutation::PlainWriteIgnoresLock);
+        let is_exempt = self.in_place.is_some() || is_broken(Mutation::PlainWriteIgnoresLock);
         let needs_pass = |ready: &&Ready| !is_exempt && !matches!(ready.next, Next::Confirm(_));
         let keys = || ready.iter().filter(needs_pass).map(|ready| &ready.operation.key);
         if let Some(_pass) = self.coordinator.locks.try_pass(keys().map(StorageKey::token)) {

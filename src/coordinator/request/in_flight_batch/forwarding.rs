@@ -8,7 +8,7 @@ use crate::coordinator::request::placement::{policy, reaches, unrelated_outages}
 use crate::coordinator::request::waits::Cause;
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::data_plane::RequestKind;
-use crate::dynamo::message::failover::{Fate, put_trailer};
+use crate::dynamo::message::failover::Fate;
 use crate::dynamo::message::forward::{self};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::runtime::env::spawn;
@@ -37,7 +37,7 @@ impl InFlightBatch {
                 operation.kind.needs_first_home()
                     && policy.uses_majorities()
                     && policy.tolerates_a_failure()
-                    && !self.holds_locks
+                    && self.in_place.is_none()
             };
             let effects = if operations().any(is_recorded) {
                 Effects::Recorded(if is_shared { RequestKind::SharedForward } else { RequestKind::TaggedForward })
@@ -50,10 +50,8 @@ impl InFlightBatch {
             (forward::shared_request_body(operations()), effects, unrelated_outages(&self.view, keys))
         };
         let link = &self.view.node(node).link;
-        if let Some(frozen_ms) = self.frozen_ms {
-            put_trailer(&mut body, RequestKind::ForwardLockedAt, &frozen_ms);
-        } else if self.holds_locks {
-            body.end()[1] = RequestKind::ForwardLocked as u8;
+        if let Some(transaction) = self.in_place {
+            transaction.mark_forward(&mut body);
         }
         let (in_flight, epoch, count) = (self.clone(), self.epoch.upgrade(), ops.len());
         let early = matches!(effects, Effects::Recorded(_)).then(|| self.on_early_outcomes(node, ops.clone()));

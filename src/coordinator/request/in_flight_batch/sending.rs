@@ -2,12 +2,13 @@
 //! events.
 
 use super::InFlightBatch;
+use crate::coordinator::previous_release;
 use crate::coordinator::request::outbound::{Frame, Outbound, ReadRepair};
 use crate::coordinator::request::waits::Cause;
 use crate::dynamo::message::data::{Refusal, Requests, Response, looking, read_responses};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::quorum::Verdict;
-use crate::peer::handshake::Level;
+
 use crate::peer::link::CallError;
 use crate::runtime::env::spawn;
 use crate::storage::commit::batch::Batch;
@@ -89,19 +90,18 @@ impl InFlightBatch {
                     None => answered(),
                 }
             };
-            let link = self.view.node(node).link.as_ref();
-            // Release 0.8 lets every request overtake.
-            let overtakes = self.may_overtake && link.is_some_and(|link| link.supports(Level::V9));
-            let kind = match (self.only_reads, overtakes) {
-                _ if self.holds_locks => RequestKind::PutLocked,
+            let kind = match (self.only_reads, self.may_overtake) {
                 (true, _) if self.is_shared => RequestKind::SharedRead,
                 (true, true) => RequestKind::SloppyRead,
                 (true, false) => RequestKind::ReadOnly,
                 (false, true) => RequestKind::SloppyPut,
                 (false, false) => RequestKind::Put,
             };
-            match link {
-                Some(link) => link.call_from(now, requests.into_body_as(kind), timeout, Box::new(done)),
+            match &self.view.node(node).link {
+                Some(link) => {
+                    let kind = previous_release::replica_request(kind, link, self.in_place);
+                    link.call_from(now, requests.into_body_as(kind), timeout, Box::new(done))
+                }
                 None => done(Err(CallError::NotSent)),
             }
         }

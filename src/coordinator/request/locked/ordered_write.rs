@@ -35,7 +35,7 @@ pub async fn run(
     // Keys with other home nodes get their own transaction, so that they do not fail together.
     let (view, mut parts) = (coordinator.view(), BTreeMap::<_, (Vec<usize>, Vec<Operation>)>::new());
     for (at, operation) in operations {
-        assert!(!caller.holds_locks, "a transaction starts no other");
+        assert!(!caller.holds_locks(), "a transaction starts no other");
         assert!(
             operation.kind.is_read() || is_unconditional_write(&operation.kind),
             "a transaction checks no condition"

@@ -1,0 +1,94 @@
+//! Everything that the coordinator does only for nodes of release 0.8, during a rolling upgrade.
+//!
+//! The next release deletes this file, and the compiler then finds each use. No other part of the coordinator asks for a
+//! peer's protocol level, which `compat-tests/checks/layers.rs` checks.
+//!
+//! # Contract
+//! - Requests that only release 0.8 sends are [translated](translate) into current ones.
+//! - A node gets a new message only while it [runs this release](is_upgraded). None of those messages leaves anything on
+//!   disk that release 0.8 cannot read, so the node can still go back.
+//! - A change that all nodes have to interpret alike waits until the upgrade [is confirmed](is_confirmed).
+
+use crate::domain::object::watch_version::WatchVersion;
+use crate::dynamo::message::data_plane::RequestKind;
+use crate::dynamo::message::failover::{put_trailer, take_trailer};
+use crate::dynamo::message::pops::{Message, Pop};
+use crate::membership::Membership;
+use crate::peer::handshake::Level;
+use crate::peer::link::Link;
+use crate::util::codec::Damaged;
+use crate::util::codec::body::Body;
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Whether a peer understands the messages of this release. Any other takes no part in holds, is not paused with the
+/// other nodes, and is not told of missed messages.
+#[inline]
+pub fn is_upgraded(link: &Link) -> bool {
+    link.supports(Level::V9)
+}
+
+/// Whether no node of release 0.8 can be part of the cluster again.
+#[inline]
+pub fn is_confirmed(membership: &Membership) -> bool {
+    membership.all_support(Level::V9)
+}
+
+/// A transaction of release 0.8 that writes in place. It holds the locks of its keys, so its operations must neither
+/// wait for those locks nor take them.
+#[derive(Clone, Copy)]
+pub struct InPlace {
+    /// When it began, if it says so. No key may expire between its commands.
+    pub began_ms: Option<u64>,
+}
+
+impl InPlace {
+    /// Marks a request that forwards the transaction's operations once more.
+    pub fn mark_forward(self, body: &mut Body) {
+        match self.began_ms {
+            Some(began_ms) => put_trailer(body, RequestKind::ForwardLockedAt, &began_ms),
+            None => body.end()[1] = RequestKind::ForwardLocked as u8,
+        }
+    }
+}
+
+/// Returns the current kind of a request, and its transaction if that writes in place. This removes any trailer of
+/// release 0.8 from the body.
+#[inline]
+pub fn translate(kind: RequestKind, body: &mut Bytes) -> Result<(RequestKind, Option<InPlace>), Damaged> {
+    Ok(match kind {
+        RequestKind::ForwardLockedAt => (RequestKind::Forward, Some(InPlace { began_ms: Some(take_trailer(body)?) })),
+        RequestKind::ForwardLocked => (RequestKind::Forward, Some(InPlace { began_ms: None })),
+        RequestKind::PutLocked => (RequestKind::Put, Some(InPlace { began_ms: None })),
+        kind => (kind, None),
+    })
+}
+
+/// The kind under which a peer gets a request for its replica. Release 0.8 has no kinds for the requests that overtake an
+/// undecided transaction, because it lets all of them do so.
+#[inline]
+pub fn replica_request(kind: RequestKind, link: &Link, in_place: Option<InPlace>) -> RequestKind {
+    match kind {
+        _ if in_place.is_some() => RequestKind::PutLocked,
+        RequestKind::SloppyRead if !is_upgraded(link) => RequestKind::ReadOnly,
+        RequestKind::SloppyPut if !is_upgraded(link) => RequestKind::Put,
+        kind => kind,
+    }
+}
+
+/// Sends the elements of a pop ahead to the acceptors of release 0.8, which cannot take them with the proposal. Returns
+/// whether there are any. They may miss the message, so the executor then has to fsync the elements.
+pub fn send_elements_ahead(
+    acceptors: impl Iterator<Item = Arc<Link>>,
+    (pop, elements): (&Pop, &Bytes),
+    send: impl Fn(&Link, Message),
+) -> bool {
+    let old = Vec::from_iter(acceptors.filter(|link| link.is_up() && !is_upgraded(link)));
+    old.iter().for_each(|link| send(link, Message::Hold(pop.clone(), elements.clone())));
+    !old.is_empty()
+}
+
+/// The version that `WATCH` records. An executor of release 0.8 would always find a narrowed one changed.
+pub fn watched_version(membership: &Membership, version: WatchVersion) -> WatchVersion {
+    if is_confirmed(membership) { version.narrowed() } else { version }
+}
