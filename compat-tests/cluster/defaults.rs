@@ -225,6 +225,25 @@ fn a_failed_commit_undoes_its_select_and_names_what_it_cannot_undo() {
     }
 }
 
+/// After a restart, a node refuses the requests of each peer until it has seen that both know the same flushes.
+#[test]
+fn a_cluster_that_was_once_flushed_serves_every_command_as_soon_as_it_has_restarted() {
+    let mut cluster = Cluster::start(3, &[]);
+    check(&mut cluster.connect(0), &[("FLUSHALL", "+OK"), ("MSET a 1 b 1", "+OK")]);
+    for _ in 0..6 {
+        cluster.nodes.iter_mut().for_each(|node| node.kill9());
+        cluster.nodes.iter_mut().for_each(|node| node.start());
+        cluster.nodes.iter_mut().for_each(|node| node.wait_until_serving());
+        std::thread::scope(|scope| {
+            for line in ["GET a", "INCR a", "MSET a 2 b 2", "EXISTS a b", "DBSIZE", "SCAN 0", "KEYS *"] {
+                for mut connection in (0..3).map(|node| cluster.connect(node)) {
+                    scope.spawn(move || connection.done(line));
+                }
+            }
+        });
+    }
+}
+
 #[test]
 fn commands_beside_flushes_and_scans_get_no_error_and_no_half_result() {
     let (cluster, is_over) = (Cluster::start(5, &[]), AtomicBool::new(false));
