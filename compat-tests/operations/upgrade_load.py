@@ -81,6 +81,11 @@ TRANSACTIONAL = {
         ("MULTI; APPEND @a 0; INCR @b; LPOP @l; EXEC", [2, 2, "x"]),
         ("MGET @a @b", ["10", "2"]),
     ],
+    # Release 0.8 writes in place if INFO follows a write, and then sends messages that no later release does.
+    "MULTI with INFO": [
+        ("MULTI; SET @a 1; INFO server; INCR @a; INCR @b; APPEND @c x; EXEC; GET @a", "2"),
+        ("MGET @a @b @c", ["2", "1", "x"]),
+    ],
     "scripts": [
         (f"EVAL {TRANSFER} 2 @a @b 5", [-5, 5]),
         (f"EVAL {TRANSFER} 2 @b @a 2", [3, -3]),

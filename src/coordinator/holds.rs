@@ -18,7 +18,6 @@ use crate::dynamo::message::transaction::decode;
 use crate::membership::NotDone;
 use crate::membership::resets::ResetDigest;
 use crate::membership::view::{Node, View};
-
 use crate::peer::link::Link;
 use crate::runtime::env::{random_u64, spawn};
 use futures_util::future::join_all;

@@ -154,7 +154,9 @@ impl PubSub {
         for node in &view.nodes {
             let Some(link) = &node.link else { continue };
             if !node.is_reachable() {
-                self.missed.note(node.id, published, Instant::now());
+                if !node.is_dead {
+                    self.missed.note(node.id, published, Instant::now());
+                }
                 continue;
             }
             if !self.audience.lock().may_want(node.id, contact(node), slot, &published.channel) {

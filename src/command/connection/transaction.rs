@@ -38,7 +38,6 @@ use crate::domain::key::StorageKey;
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::gossip::swaps::{Place, Places};
 use crate::dynamo::message::operation::{Operation, OperationKind, Outcome};
-
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::session::transaction::{WatchList, Watched};

@@ -8,7 +8,6 @@ use crate::coordinator::request::waits::Cause;
 use crate::dynamo::message::data::{Refusal, Requests, Response, looking, read_responses};
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::quorum::Verdict;
-
 use crate::peer::link::CallError;
 use crate::runtime::env::spawn;
 use crate::storage::commit::batch::Batch;
