@@ -148,7 +148,8 @@ fn complaint(sequence: &[Request], protocol: u8, server: Server, redis: Option<S
     }
     let has = |names: &[&str]| sequence.iter().any(|request| names.contains(&request.row.name));
     // `EXEC` refuses these, because it could not undo them.
-    let is_refused = has(&["swapdb", "dyn.set", "dyn.del", "dyn.restore"]);
+    let is_refused = has(&["swapdb", "dyn.set", "dyn.del", "dyn.restore"])
+        || has(&["function|delete", "function|flush", "function|load", "function|restore"]);
     // These describe what the node has stored, which excludes the writes of their transaction.
     let is_blind = sequence.iter().any(|Request { row, .. }| {
         ["info", "debug", "cluster"].iter().any(|prefix| row.name.starts_with(prefix))
