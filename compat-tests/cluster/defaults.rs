@@ -1,7 +1,7 @@
 //! With default settings, a Redis command gives the right answer or an error, and `DYN.*` commands stay writeable.
 
 use crate::harness::clients::ruby;
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{CHANGE_SECONDS, Cluster};
 use crate::harness::resp::{Connection, Value};
 use crate::harness::table::check;
 use crate::harness::{info, wait};
@@ -109,6 +109,32 @@ fn a_subscriber_learns_of_a_missed_message_although_its_publisher_has_crashed() 
     assert_eq!(cut_off.rest().unwrap(), b"");
     assert_eq!(served.receive().unwrap().to_string(), r#"["message", "news", "missed"]"#);
     served.done("PING");
+}
+
+#[test]
+fn a_repeated_wait_counts_a_replica_only_once_it_has_the_write() {
+    let cluster = Cluster::start_linked(3, &[], 0);
+    cluster.links().cut(&[2], &[0, 1]);
+    cluster.wait_until_reachable(0, &[0, 1]);
+    let mut clients = ["SET plain v", "XADD stream * job 1", "MSET a 1 b 1"].map(|write| {
+        let mut client = cluster.connect(0);
+        client.done(write);
+        assert_eq!([(); 3].map(|()| client.done("WAIT 2 100").integer()), [1; 3], "{write}");
+        client
+    });
+    cluster.links().heal(&[2], &[0, 1]);
+    for client in &mut clients {
+        wait::until("the third copy is counted", CHANGE_SECONDS, || client.done("WAIT 2 3000").integer() == 2);
+    }
+    assert_eq!(siblings(&mut cluster.connect(2), "b LOCAL"), ["1"]);
+}
+
+#[test]
+fn wait_succeeds_on_a_connection_that_has_written_much() {
+    let cluster = Cluster::start(3, &[]);
+    let mut client = cluster.connect(0);
+    (0..100).for_each(|key| drop(client.done(&format!("SET {key} v"))));
+    assert_eq!(client.done("WAIT 2 0").integer(), 2);
 }
 
 #[test]

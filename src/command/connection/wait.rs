@@ -31,10 +31,7 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     Ok(Step::Wait(Box::pin(async move {
         let _waiting = server.stats.wait();
         let _blocked = client.block();
-        let waiting = async {
-            let timeout = server.coordinator.confirm_receipts(&caller.acks, replicas, timeout).await;
-            caller.acks.wait(replicas, timeout, others).await
-        };
+        let waiting = server.coordinator.wait_for_replicas(&caller.acks, (replicas, others), timeout);
         let unblocked = tokio::select! {
             biased;
             acknowledged = waiting => return Reply::number(acknowledged),

@@ -36,6 +36,9 @@ const HEDGE_AFTER: Duration = Duration::from_millis(20);
 /// How long `WAIT` lets the home nodes apply a transaction before it asks for their fsyncs, on a network without delay.
 const HURRY_AFTER: Duration = Duration::from_millis(2);
 
+/// How long `WAIT` counts acknowledgements before it also waits for the cluster to become stable, on a network without delay.
+const STABLE_AFTER: Duration = Duration::from_millis(50);
+
 /// A node that was disconnected this long before a write ended cannot have acknowledged it.
 const ABSENT_MS: u64 = 2000;
 
@@ -81,8 +84,10 @@ impl Open {
 
 #[derive(Default)]
 struct Log {
-    /// The lowest number of acknowledgements among the writes that have finished since the last WAIT.
+    /// The lowest number of acknowledgements among the finished writes that WAIT reports on.
     least: Option<usize>,
+    /// Whether WAIT has reported on them. Repeated calls do so again, and only the next write starts a new series.
+    is_reported: bool,
     open: VecDeque<Open>,
     /// The transactions that were acknowledged before they were applied, by executor.
     receipts: Vec<Receipt>,
@@ -114,6 +119,9 @@ impl Log {
     }
 
     fn begin_write(&mut self) {
+        if std::mem::take(&mut self.is_reported) {
+            self.least = None;
+        }
         if self.unsynced.is_none_or(|unsynced| unsynced.is_reported) {
             self.unsynced = Some(Unsynced { least: None, since_ms: wall_ms(), is_reported: false });
             self.replicas = Some(BTreeSet::new());
@@ -254,15 +262,22 @@ impl AckLog {
         log.replicas = None;
     }
 
-    /// Waits until `replicas` replicas besides the coordinator have acknowledged each of the connection's writes since
-    /// the last call, or until the timeout, if there is one. Returns how many have, or `all` if nothing was written.
+    /// Waits until `replicas` replicas besides the coordinator have acknowledged each write of the current series,
+    /// or until the timeout, if there is one. Returns how many have, or `all` if nothing was written.
     pub async fn wait(&self, replicas: usize, timeout: Option<Duration>, all: usize) -> usize {
         let standing = self.wait_for(replicas, timeout, all, |log| log.least).await;
-        // The next WAIT ignores the finished writes that this one has covered.
+
         let mut log = self.log.lock();
         log.prune();
-        log.least = None;
+        log.is_reported = true;
         standing
+    }
+
+    /// Records that every write so far has this many replicas besides the first, and that WAIT has reported it.
+    fn settle_all(&self, replicas: usize) {
+        let mut log = self.log.lock();
+        let unsynced = log.unsynced.map(|unsynced| Unsynced { least: Some(replicas), ..unsynced });
+        *log = Log { least: Some(replicas), is_reported: true, unsynced, ..Log::default() };
     }
 
     /// When the first write that WAITAOF has to cover ended, in Unix milliseconds; `None` if nothing was ever written.
@@ -339,9 +354,48 @@ async fn confirm(away: &[Arc<RemoteWrites>]) {
 /// nodes to fsync, or all nodes if a fallback node may have been counted. It assumes that every node that fails to confirm
 /// the fsync was one of those replicas, so the result is a lower bound.
 impl Coordinator {
+    /// Waits until `wanted` replicas besides the first have a connection's writes, or until the limit. Returns how many
+    /// have, or `all` if nothing was written.
+    pub async fn wait_for_replicas(
+        &self,
+        acks: &AckLog,
+        (wanted, all): (usize, usize),
+        limit: Option<Duration>,
+    ) -> usize {
+        let counting = async { acks.wait(wanted, self.confirm_receipts(acks, wanted, limit).await, all).await };
+        tokio::select! {
+        biased;
+        replicas = counting => replicas,
+        replicas = self.await_stable_replicas(wanted) => {
+        acks.settle_all(replicas);
+        replicas
+        }
+        }
+    }
+
+    /// Waits until every earlier write in the cluster has at least `wanted` replicas besides the first, and returns their
+    /// number. This also finds the copies that repair has delivered, and those of writes that the log no longer tracks.
+    async fn await_stable_replicas(&self, wanted: usize) -> usize {
+        // The connection may have written to any database.
+        let replicas = || {
+            let view = self.glance();
+            let members = view.nodes.iter().filter(|node| !node.is_dead).count();
+            view.policies.iter().map(|policy| usize::from(policy.n)).fold(members, usize::min).saturating_sub(1)
+        };
+        loop {
+            sleep(STABLE_AFTER + 6 * self.peers.round_trip()).await;
+            if replicas() >= wanted
+                && self.wait_until_stable(self.lock_wait_max()).await.is_ok()
+                && replicas() >= wanted
+            {
+                return replicas();
+            }
+        }
+    }
+
     /// Asks the executors of a connection's transactions how many replicas have applied them. An executor is not asked
     /// if `wanted` replicas besides the first have already confirmed its transactions. Returns the remaining time.
-    pub async fn confirm_receipts(&self, acks: &AckLog, wanted: usize, limit: Option<Duration>) -> Option<Duration> {
+    async fn confirm_receipts(&self, acks: &AckLog, wanted: usize, limit: Option<Duration>) -> Option<Duration> {
         let (view, started) = (self.view(), Instant::now());
         let confirm = async {
             for receipt in acks.receipts() {
