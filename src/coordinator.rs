@@ -48,6 +48,7 @@
 //!   1.1 s just after this node has started or joined.
 //! - A flush or swap [holds](holds) all commands, and `KEYS` and `DBSIZE` hold the commits of several keys. A hold ends a
 //!   second after its node has last renewed it, and a command gets `BUSY` if it cannot begin one within the limit for a lock.
+//! - A publisher waits for half of `request-timeout-ms` until this node has fsynced that another may have missed its message.
 //! - A snapshot pauses writes for at most 900 ms, or eight round trips if that is longer, and is then retried.
 
 pub mod previous_release;

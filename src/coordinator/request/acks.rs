@@ -266,7 +266,6 @@ impl AckLog {
     /// or until the timeout, if there is one. Returns how many have, or `all` if nothing was written.
     pub async fn wait(&self, replicas: usize, timeout: Option<Duration>, all: usize) -> usize {
         let standing = self.wait_for(replicas, timeout, all, |log| log.least).await;
-
         let mut log = self.log.lock();
         log.prune();
         log.is_reported = true;
@@ -364,12 +363,12 @@ impl Coordinator {
     ) -> usize {
         let counting = async { acks.wait(wanted, self.confirm_receipts(acks, wanted, limit).await, all).await };
         tokio::select! {
-        biased;
-        replicas = counting => replicas,
-        replicas = self.await_stable_replicas(wanted) => {
-        acks.settle_all(replicas);
-        replicas
-        }
+            biased;
+            replicas = counting => replicas,
+            replicas = self.await_stable_replicas(wanted) => {
+                acks.settle_all(replicas);
+                replicas
+            }
         }
     }
 
