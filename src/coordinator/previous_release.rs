@@ -1,4 +1,4 @@
-//! Everything that the coordinator does only for nodes of release 0.8, during a rolling upgrade.
+//! Translates between this release and the nodes of release 0.8, during a rolling upgrade.
 //!
 //! The next release deletes this file, and the compiler then finds each use. No other part of the coordinator asks for a
 //! peer's protocol level, which `compat-tests/checks/layers.rs` checks.

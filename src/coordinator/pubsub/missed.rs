@@ -5,7 +5,8 @@
 //! - A message whose delivery is in doubt counts as missed.
 //! - The channels are kept in memory. Only the fact that a node is owed a report is fsynced, before the message's
 //!   publisher gets its reply. After a restart, the report therefore names all channels.
-//! - A node that stays away for good looks like one that was killed without missing anything, so nothing is reported.
+//! - If the disk is slow or refuses that record, the publisher still gets its reply, and a crash can lose the report.
+//! - A publishing node that never returns reports nothing. Its peers cannot tell whether they have missed anything.
 //!
 //! # Format
 //! The `Meta` keyspace has an empty record named `pubsub/1/owed/` and the node's ID.
