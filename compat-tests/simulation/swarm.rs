@@ -39,7 +39,7 @@ use std::time::{Duration, Instant, UNIX_EPOCH};
 const FIXED_SEEDS: Range<u64> = 2..36;
 
 /// Seeds with rare events.
-const RARE_SEEDS: [u64; 18] = [
+const RARE_SEEDS: [u64; 19] = [
     905_835_824, // The voter of a lost draft returns after a power cut.
     905_911_557, // A paged hash is read while a transaction writes it.
     905_987_400, // A full disk gets room between two forwarded writes of one key.
@@ -58,6 +58,7 @@ const RARE_SEEDS: [u64; 18] = [
     952_327_624, // A blocking pop in a pipeline reaches no majority.
     952_866_208, // Writes turn to a fallback node just before their deadline.
     953_047_541, // A node loses power seconds after a kill has interrupted its draft.
+    954_756_114, // A node of a small region is killed before the other region has a large hash that was just replaced.
 ];
 
 /// The mutations that only the swarm detects, each with a seed that does and the timing to try first. If no timing works

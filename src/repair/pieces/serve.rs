@@ -3,6 +3,7 @@
 use super::borrow::{Failed, open_here};
 use super::fetch::{Fetch, Trust, from_all_homes};
 use crate::domain::causality::NodeId;
+use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::pieces::{Offer, PiecesRequest, opened_body};
 use crate::dynamo::message::reconcile::TAKEN;
@@ -11,6 +12,9 @@ use crate::replica::Replica;
 use crate::runtime::env::spawn_blocking;
 use crate::runtime::throttle::task::Task;
 use std::sync::Arc;
+
+/// Each piece costs a round trip, so those for another region are this many times as large if a client may be waiting.
+const DISTANT_PIECE_FACTOR: usize = 8;
 
 /// Returns the response, or `None` if the request has failed.
 pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: PiecesRequest) -> Option<Vec<u8>> {
@@ -22,7 +26,11 @@ pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: P
         }
         PiecesRequest::Read { loan, prefix, offset, is_throttled } => {
             let snapshot = replica.loans.get(loan)?;
-            let body = spawn_blocking(move || Some(snapshot.piece(&prefix, offset)?.encode())).await.ok()??;
+            let is_urgent = !is_throttled && view.node_of(&from).is_some_and(|node| node.is_distant);
+            let bytes_max = whole_bytes_max() * if is_urgent { DISTANT_PIECE_FACTOR } else { 1 };
+            let body = spawn_blocking(move || Some(snapshot.piece_within(&prefix, offset, bytes_max)?.encode()))
+                .await
+                .ok()??;
             if is_throttled {
                 replica.throttle.take(Task::Transfer, body.len() as u64).await;
             }

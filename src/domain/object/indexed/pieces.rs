@@ -130,12 +130,17 @@ impl Indexed {
     /// Reads the names that start with `prefix`, after skipping `offset` of them. Only an [ordered](Kind::is_ordered)
     /// collection may have a prefix. Returns `None` if a page could not be read.
     pub fn piece(&self, prefix: &[u8], offset: u64) -> Option<Piece> {
+        self.piece_within(prefix, offset, whole_bytes_max())
+    }
+
+    /// Like [`Indexed::piece`], for a piece that ends once it takes `bytes_max` of memory.
+    pub fn piece_within(&self, prefix: &[u8], offset: u64, bytes_max: usize) -> Option<Piece> {
         let first = if prefix.is_empty() { 0 } else { self.members.rank(entry::key(self.kind, prefix)) };
         let (mut piece, mut bytes, mut end) = (Piece { kind: self.kind, entries: Vec::new(), next: None }, 0, offset);
         self.members.visit_while(first.saturating_add(offset as usize), |_, entry| {
             if !entry.name().starts_with(prefix) {
                 return false;
-            } else if bytes >= whole_bytes_max() {
+            } else if bytes >= bytes_max {
                 piece.next = Some(end);
                 return false;
             }
