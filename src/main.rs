@@ -20,9 +20,39 @@ mod allocator {
     use std::alloc::{GlobalAlloc, Layout, System};
     use std::cell::Cell;
     use std::ptr::null_mut;
+    use std::sync::OnceLock;
 
     /// From this size on, glibc always uses a separate `mmap`, regardless of its dynamic threshold.
     const HUGE_BYTES: usize = (32 << 20) + 1;
+
+    /// On a node with little memory, blocks are huge from this size on. mimalloc would keep several of them for each thread,
+    /// and would hand out used pages for the buffers of requests that are still waiting for memory.
+    const LARGE_BYTES: usize = 2 << 20;
+
+    /// The size from which blocks are huge. The first large block fixes it, so that each block is freed where it came from.
+    static HUGE_FROM: OnceLock<usize> = OnceLock::new();
+
+    #[inline(always)]
+    fn is_huge(bytes: usize) -> bool {
+        bytes >= LARGE_BYTES && bytes >= *HUGE_FROM.get_or_init(|| HUGE_BYTES)
+    }
+
+    /// Makes every large block a mapping of its own, which goes back to the system as soon as it is freed.
+    #[cfg_attr(target_env = "gnu", expect(unsafe_code, reason = "the allocator is not written in Rust"))]
+    fn map_large_blocks() {
+        // Other C libraries map such blocks anyway.
+        #[cfg(target_env = "gnu")]
+        {
+            use std::ffi::c_int;
+            const M_MMAP_THRESHOLD: c_int = -3;
+            // SAFETY: this is glibc's declaration, and the function accepts any numbers.
+            unsafe extern "C" {
+                safe fn mallopt(parameter: c_int, value: c_int) -> c_int;
+            }
+            mallopt(M_MMAP_THRESHOLD, LARGE_BYTES as c_int);
+        }
+        HUGE_FROM.get_or_init(|| LARGE_BYTES);
+    }
 
     /// The largest block that a thread caches, and the most bytes that it caches of each size.
     const CACHED_BYTES: usize = 8 << 10;
@@ -112,7 +142,7 @@ mod allocator {
                 Some(class) => {
                     take_cached(class).unwrap_or_else(|| unsafe { libmimalloc_sys::mi_malloc(class.1).cast() })
                 }
-                None if layout.size() < HUGE_BYTES => unsafe { MiMalloc.alloc(layout) },
+                None if !is_huge(layout.size()) => unsafe { MiMalloc.alloc(layout) },
                 None => unsafe { System.alloc(layout) },
             }
         }
@@ -120,7 +150,7 @@ mod allocator {
         unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
             match cached_class(layout) {
                 Some((_, bytes)) => unsafe { libmimalloc_sys::mi_zalloc(bytes).cast() },
-                None if layout.size() < HUGE_BYTES => unsafe { MiMalloc.alloc_zeroed(layout) },
+                None if !is_huge(layout.size()) => unsafe { MiMalloc.alloc_zeroed(layout) },
                 None => unsafe { System.alloc_zeroed(layout) },
             }
         }
@@ -138,17 +168,17 @@ mod allocator {
             };
             match cached_class(layout).is_some_and(keep) {
                 true => {}
-                false if layout.size() < HUGE_BYTES => unsafe { MiMalloc.dealloc(block, layout) },
+                false if !is_huge(layout.size()) => unsafe { MiMalloc.dealloc(block, layout) },
                 false => unsafe { System.dealloc(block, layout) },
             }
         }
 
         unsafe fn realloc(&self, block: *mut u8, layout: Layout, bytes: usize) -> *mut u8 {
             let new = unsafe { Layout::from_size_align_unchecked(bytes, layout.align()) };
-            match ((cached_class(layout), cached_class(new)), layout.size() < HUGE_BYTES, bytes < HUGE_BYTES) {
+            match ((cached_class(layout), cached_class(new)), is_huge(layout.size()), is_huge(bytes)) {
                 ((Some(old), Some(new)), ..) if old == new => block,
-                ((None, None), true, true) => unsafe { MiMalloc.realloc(block, layout, bytes) },
-                (_, false, false) => unsafe { System.realloc(block, layout, bytes) },
+                ((None, None), false, false) => unsafe { MiMalloc.realloc(block, layout, bytes) },
+                (_, true, true) => unsafe { System.realloc(block, layout, bytes) },
                 _ => unsafe {
                     let moved = self.alloc(new);
                     if !moved.is_null() {
@@ -188,7 +218,10 @@ mod allocator {
         const PURGE_DELAY: libmimalloc_sys::mi_option_t = 15;
         let (delay_ms, purges_abandoned) = match policy {
             FreedMemory::Keep => (FREED_MEMORY_KEPT_MS, 0),
-            FreedMemory::Return => (FREED_MEMORY_RETURNED_MS, 1),
+            FreedMemory::Return => {
+                map_large_blocks();
+                (FREED_MEMORY_RETURNED_MS, 1)
+            }
         };
         // SAFETY: each call only sets a number.
         unsafe {

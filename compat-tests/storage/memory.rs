@@ -247,6 +247,23 @@ fn a_node_stays_below_a_limit_of_256_mib() {
     assert!(too_large.error().starts_with("OOM"));
 }
 
+#[test]
+fn clients_that_replace_fields_of_10_mb_keep_a_node_below_256_mib() {
+    let cluster = Cluster::single(&[("maxmemory", "256mb"), ("request-timeout-ms", "60000")]);
+    let (node, filler) = (&cluster.nodes[0], "v".repeat(10_000_000));
+    let write = |client: usize| {
+        let mut connection = node.connect();
+        connection.socket().set_read_timeout(Some(Duration::from_secs(120))).expect("a timeout can be set");
+        connection.socket().set_write_timeout(Some(Duration::from_secs(120))).expect("a timeout can be set");
+        for round in 0..6 {
+            let added = connection.ask(&["HSET", &format!("hash:{client}"), "field", &format!("{round}{filler}")]);
+            assert_eq!(added.integer(), i64::from(round == 0));
+        }
+    };
+    std::thread::scope(|scope| (0..12).for_each(|client| drop(scope.spawn(move || write(client)))));
+    assert!(node.peak_kib() < 256 << 10, "{} KiB", node.peak_kib());
+}
+
 /// A pause during a read looks like a slow disk, so the serving thread hands its tasks to another.
 #[test]
 fn threads_that_serve_in_turn_do_not_each_keep_a_cache() {
