@@ -46,7 +46,7 @@ fn addresses(cluster: &Cluster, nodes: &[usize]) -> Vec<SocketAddr> {
 }
 
 fn info(connection: &mut Connection, name: &str) -> String {
-    let info = connection.done("INFO dynamo").text();
+    let info = connection.done("INFO dynamo persistence").text();
     let line = info.lines().find_map(|line| line.strip_prefix(&format!("{name}:")));
     line.unwrap_or_else(|| panic!("no {name} in {info}")).to_owned()
 }
@@ -97,6 +97,31 @@ fn a_node_joins_under_load() {
         let all: usize = held.iter().sum();
         all == 3 * (keys() + transfers::KEYS + observed.acknowledged.len()) && held.iter().all(|keys| *keys > 0)
     });
+}
+
+#[test]
+fn a_join_frees_the_disk_space_of_what_it_moves() {
+    let mut cluster = Cluster::start(3, &[("memtable-bytes", "1mb")]);
+    let (mut connection, mut random) = (cluster.connect(0), 1_u64);
+    for batch in 0..40 {
+        for key in 0..100 {
+            let noise = std::iter::repeat_with(|| {
+                random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                char::from(b'0' + (random >> 58) as u8)
+            });
+            connection
+                .send(&["SET", &format!("{batch}:{key}"), &noise.take(5000).collect::<String>()])
+                .expect("send succeeds");
+        }
+        (0..100).for_each(|_| assert_eq!(connection.receive().expect("it answers").to_string(), "+OK"));
+    }
+    let seeds = cluster.nodes[0].bus.to_string();
+    cluster.add(&seeds, &[]).start();
+    cluster.nodes[3].wait_until_serving();
+    cluster.wait_until_stable(&[0, 1, 2, 3]);
+    // The old nodes now hold three quarters of the 20 MB.
+    let disk_bytes = |at| info(&mut cluster.connect(at), "aof_current_size").parse::<u64>().expect("a number");
+    wait::until("the old nodes have shrunk", CHANGE_SECONDS, || (0..3).all(|at| disk_bytes(at) < 17_500_000));
 }
 
 /// A new node without disk space for its share stalls the change, and the cluster reports why. Clients are unaffected,

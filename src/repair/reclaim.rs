@@ -7,7 +7,8 @@
 //! # Contract
 //! - While garbage collection is stalled, the store is compacted before deleted values fill the disk. Nothing happens
 //!   while the disk has plenty of room.
-//! - Once deletions or a handover have ended, the memtables are flushed, and the store is compacted if an eighth of it is
+//! - After a handover, the store is compacted, because operators add a node in order to gain space.
+//! - Once many deletions have ended, the memtables are flushed, and the store is compacted if an eighth of it is
 //!   still garbage. A quiet node would otherwise keep that space. The count of freed bytes does not survive a restart, so a
 //!   node also flushes soon after its start, and then compacts if half of its store is garbage.
 //! - A node that refuses writes for lack of space compacts whenever its store has changed, for at most a tenth of the
@@ -48,6 +49,8 @@ struct Aftermath {
     unflushed_bytes: u64,
     /// Whether the log may hold deletions from before the start.
     has_inherited: bool,
+    /// Whether a handover has ended since the last period.
+    has_handed_over: bool,
     /// After a flush, the garbage that justifies a compaction, and for how many more periods it does.
     compacts_from: u64,
     periods_left: u32,
@@ -65,6 +68,10 @@ impl Aftermath {
         let (recent_bytes, periods_left) = (take(&mut self.recent_bytes), take(&mut self.periods_left));
         let share = |parts: u64| GARBAGE_BYTES_MIN.max(disk_bytes / parts);
         self.unflushed_bytes += recent_bytes;
+        if take(&mut self.has_handed_over) {
+            self.unflushed_bytes = 0;
+            return Some(Cleanup::Compact);
+        }
         let has_freed = self.unflushed_bytes >= share(8);
         if recent_bytes < QUIET_BYTES_MAX && (take(&mut self.has_inherited) || has_freed) {
             (self.compacts_from, self.unflushed_bytes) =
@@ -102,6 +109,7 @@ pub async fn run(replica: Arc<Replica>, stability: Arc<StabilityDriver>) {
         }
         if !is_due {
             period_began = Instant::now();
+            aftermath.has_handed_over = replica.gc_candidates.take_handover();
             match aftermath.end_period(store.disk_bytes(), store.stats().background.reclaimable_bytes) {
                 Some(Cleanup::Flush) => replica.reclaim().await,
                 Some(Cleanup::Compact) => replica.compact().await,

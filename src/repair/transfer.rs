@@ -486,6 +486,7 @@ async fn hand_over(ctx: &Ctx, progress: &mut Progress) -> Result<(), String> {
             keys += delete(ctx, &view, database, Partition(partition as u16)).await?;
         }
     }
+    ctx.replica.gc_candidates.note_handover();
     tracing::info!(keys, partitions = partitions.len(), "deleted the copies that were handed over to their home nodes");
     Ok(())
 }

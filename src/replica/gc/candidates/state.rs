@@ -15,6 +15,7 @@ const KEPT_MAX: usize = 1 << 15;
 pub struct GcCandidates {
     tombstones: AtomicI64,
     freed_bytes: AtomicU64,
+    has_handed_over: AtomicBool,
     resting: AtomicBool,
     kept_by_expiry: Mutex<Vec<StorageKey>>,
 }
@@ -28,6 +29,16 @@ impl GcCandidates {
     /// The size of the values that were deleted since the last call. They stay on disk until a compaction.
     pub fn take_freed_bytes(&self) -> u64 {
         self.freed_bytes.swap(0, Ordering::Relaxed)
+    }
+
+    /// Records that this node has deleted the partitions that a ring change has moved away.
+    pub fn note_handover(&self) {
+        self.has_handed_over.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a handover has ended since the last call.
+    pub fn take_handover(&self) -> bool {
+        self.has_handed_over.swap(false, Ordering::Relaxed)
     }
 
     pub(in crate::replica) fn note_kept_by_expiry(&self, key: &StorageKey) {
