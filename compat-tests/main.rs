@@ -104,6 +104,7 @@ mod storage {
 
 mod node {
     mod admin;
+    mod audit;
     mod console;
     mod dev_cluster;
     mod limits;

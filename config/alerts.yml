@@ -164,3 +164,8 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The last complete backup known to {{ $labels.instance }} is more than 26 hours old; check the log of the dynamis-backup service or CronJob, and run dynamis-server backup create"
+      - alert: DynamisBackupBehind
+        expr: dynamis_backup_overdue_seconds > 300
+        labels: { severity: warning }
+        annotations:
+          summary: "The continuous backup of the cluster of {{ $labels.instance }} is more than 5 minutes behind; check the log of backup create --follow, or run DYN.BACKEDUP STOP if you have stopped it for good"

@@ -67,6 +67,7 @@ use arc_swap::ArcSwap;
 use bytes::Bytes;
 use cluster::cluster_map::{ClusterMap, ClusterMapCache};
 use observe::alerts::Alerts;
+use observe::audit::Audit;
 use observe::background::pace::Paces;
 use observe::keyspace_events::switch::Switch;
 use observe::latency::events::Events;
@@ -149,6 +150,8 @@ pub struct Server {
     pub stats: Stats,
     /// Which keyspace events are published.
     pub keyspace_events: Switch,
+    /// Which commands get an audit line.
+    pub audit: Audit,
     pub slow_log: Mutex<SlowLog>,
     /// The latency monitor's events.
     pub events: Mutex<Events>,
@@ -240,6 +243,7 @@ impl Server {
 
             keyspace_events: Switch::default(),
             stats: Stats::new(table::table().entries.len()),
+            audit: Audit::default(),
             slow_log: Mutex::default(),
             events: Mutex::default(),
             started: Instant::now(),

@@ -118,6 +118,7 @@ use request::overdue::Overdue;
 use request::read_budget::ReadBudget;
 use request::shared_batch::SharedBatches;
 use request::voted::DraftQueue;
+use request::waits::Waits;
 use scan::local_keys::{LOCAL_SCANS_MAX, LocalKeys};
 use snapshot::{Snapshot, Snapshots};
 use stats::CoordinatorStats;
@@ -158,6 +159,11 @@ impl<'a> Caller<'a> {
     #[inline]
     pub fn acks(&self) -> Option<&'a AckLog> {
         self.state.map(|state| &state.acks)
+    }
+
+    /// Adds to the caller's [waits](CallerState::waits).
+    pub fn note_waits(&self, waits: Waits) {
+        self.state.inspect(|state| state.waits.add(waits));
     }
 
     /// See [`CallerState::transaction`].

@@ -109,11 +109,39 @@ fn the_slow_log_names_the_replica_that_was_waited_for() {
     assert!(others.contains(&entry.field("slowest-replica").text()), "{entry}");
     let us = |name| entry.field(name).integer();
     assert!(us("peers-us") > 0);
-    assert_eq!(us("turn-us") + us("storage-us") + us("fsync-us") + us("peers-us"), us("took-us"), "{entry}");
+    assert_eq!(
+        us("turn-us") + us("lock-us") + us("storage-us") + us("fsync-us") + us("peers-us"),
+        us("took-us"),
+        "{entry}"
+    );
     assert!(
         redis_entries.items().iter().all(|entry| entry.items().len() == 6),
         "clients read six parts: {redis_entries}"
     );
+}
+
+/// The nodes' disks and CPUs take far less time than a round trip.
+#[test]
+fn the_slow_log_counts_round_trips_as_waits_for_peers_for_every_kind_of_request() {
+    let cluster = Cluster::start_linked(3, &[("slowlog-log-slower-than", "0"), ("request-timeout-ms", "10000")], 100);
+    let mut client = cluster.connect(0);
+    let commands: [&[&str]; 8] = [
+        &["EVAL", "return redis.call('INCR', KEYS[1])", "1", "counter"],
+        &["SETNX", "lock", "1"],
+        &["XADD", "jobs", "*", "job", "1"],
+        &["MSET", "a", "1", "b", "2"],
+        &["MGET", "a", "b"],
+        &["RENAME", "a", "c"],
+        &["KEYS", "*"],
+        &["FLUSHDB"],
+    ];
+    for command in commands {
+        assert!(!client.ask(command).is_error(), "{command:?}");
+        let entries = client.done("DYN.SLOWLOG");
+        let is_it = |entry: &&Value| entry.field("command").items()[0].text() == command[0];
+        let entry = entries.items().iter().find(is_it).expect("the slow log records every command");
+        assert!(entry.field("peers-us").integer() >= 90_000, "{entry}");
+    }
 }
 
 #[test]

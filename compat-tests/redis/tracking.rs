@@ -227,6 +227,8 @@ fn dyn_changes_lists_the_writes_of_all_nodes_or_admits_a_gap() {
         assert!(!reply.contains("complete"));
         reply.contains("missed")
     });
+    let is_isolated = || reader.done("DYN.CHANGES COMPLETE").to_string() == r#"["isolated", []]"#;
+    wait::until("only the dead node has not reported", 60, is_isolated);
     let mut others: Vec<Connection> = (0..8).map(|_| cluster.connect(0)).collect();
     assert_eq!(others.iter_mut().map(|other| other.run("DYN.CHANGES")).filter(Value::is_error).count(), 1);
     reader.done("RESET");

@@ -1,9 +1,10 @@
-//! Observability: `INFO`, metrics, the slow log, latency monitoring and `MONITOR`, and the counters behind them.
+//! Observability: `INFO`, metrics, the slow log, audit lines, latency monitoring and `MONITOR`, and the counters behind them.
 
 pub mod stats;
 pub mod rate;
 pub mod redact;
 pub mod executed;
+pub mod audit;
 pub mod observers;
 pub mod monitor;
 pub mod slowlog;

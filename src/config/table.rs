@@ -249,6 +249,11 @@ settings! {
         slowlog_max_len("slowlog-max-len"): u64 = "128", "entries", Range::Between(0, i64::MAX as u64), mutable,
             "The number of entries that SLOWLOG keeps; the oldest are dropped first. Each entry takes at most a few \
              kilobytes of memory.";
+        audit_commands("audit-commands"): String = "", "", Range::Text(4096), mutable,
+            "More commands that get an audit line in the log, written as in ACL rules, such as +del +unlink. Flushes, \
+             swaps and changes of users, settings, functions, policies and members always get one. Each line is \
+             written before the reply, so frequent commands become slower. CONFIG SET changes it on all nodes, and \
+             they persist it.";
         latency_monitor_threshold("latency-monitor-threshold"): u64 = "0", "ms", Range::Between(0, i64::MAX as u64),
             mutable,
             "A command or an fsync of the log that takes at least this long is recorded as a LATENCY event. 0 \

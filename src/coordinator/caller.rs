@@ -4,6 +4,7 @@ use super::ledger::Ticket;
 use super::pubsub::{PubSub, Received};
 use super::request::acks::AckLog;
 use super::request::shared_batch::Backoff;
+use super::request::waits::WaitTally;
 use super::snapshot::Snapshot;
 use super::transaction::open::Open;
 use crate::domain::causality::NodeId;
@@ -20,6 +21,8 @@ use tokio::sync::oneshot;
 pub struct CallerState {
     /// Which replicas have acknowledged the connection's writes.
     pub acks: AckLog,
+    /// The waits that the connection has yet to report to the slow log.
+    pub waits: WaitTally,
     /// Keeps the connection's reads out of shared batches while they find large or locked values.
     pub(super) shared_reads: Backoff,
     /// Whether the script of an aborted `EXEC` has tried to write a stream. The next attempt then declares that.

@@ -306,9 +306,7 @@ impl Interests {
                 let is_lost = state.subscriber.tick(is_member, isolated);
                 state.subscriptions.tick();
                 self.follow_interests(state);
-                // Gossip may bring a flush after the node that ran it has reported it.
-                let databases = self.flushes_and_swaps();
-                let is_flushed = state.databases.replace(databases).is_some_and(|known| known != databases);
+                let is_flushed = self.has_missed_reset(state);
                 state.databases.take_if(|_| state.subscriber.is_empty());
                 state.unsettled.swap(0, 1);
                 (is_lost || is_flushed, std::mem::take(&mut state.unsettled[1]))
@@ -319,6 +317,12 @@ impl Interests {
             self.report((unsettled.len() < UNSETTLED_MAX).then_some(&unsettled[..]), 0);
             self.request_topics();
         }
+    }
+
+    /// Whether a flush or swap has yet to be delivered. Gossip may bring one after the node that ran it has reported it.
+    fn has_missed_reset(&self, state: &mut State) -> bool {
+        let databases = self.flushes_and_swaps();
+        state.databases.replace(databases).is_some_and(|known| known != databases)
     }
 
     fn flushes_and_swaps(&self) -> (Databases, [u64; DATABASES as usize]) {

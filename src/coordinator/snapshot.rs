@@ -104,7 +104,7 @@ struct LocalSnapshot {
     pub layout: Box<Layout>,
     pub view: Arc<View>,
     pub renewed_at: Instant,
-    /// Set once the first read has detached the replica from the live store.
+    /// Set once the first scan has detached the replica from the live store.
     pub detached: Arc<OnceCell<()>>,
 }
 

@@ -43,7 +43,7 @@ use super::ledger::{Ticket, record};
 use super::peers::RETRY_PAUSE;
 use super::pubsub::held::Held;
 use super::request::placement::{hears_a_peer, voter_count};
-use super::request::waits::Times;
+use super::request::waits::{Times, Waits};
 use super::{Caller, Coordinator};
 use crate::coordinator::previous_release;
 use crate::coordinator::transaction::scope::has_regional_voters;
@@ -142,9 +142,11 @@ impl Transaction {
         let State::Unlocked(unlocked) = std::mem::replace(&mut *self.open.state.lock().await, State::Ended) else {
             unreachable!("a transaction with locks is committed")
         };
+        let since = Instant::now();
         let is_valid = !self.open.must_stop()
             && unlocked.confirm(&self.coordinator.participant, self.open.now_ms).await
             && !self.has_missed_reset();
+        self.open.waits.add(Waits::for_peers(since, None));
         self.coordinator.stats.unlocked_batches.add(is_valid.into());
         is_valid
     }
@@ -199,8 +201,7 @@ impl Transaction {
             Some(failure) => Box::pin(async { Err(failure) }),
             None => {
                 held = self.open.take_messages(&coordinator.pubsub, &mut state, || caller.acks.is_relaying());
-                let caller = caller.clone();
-                state.commit(&coordinator, move |receipt| caller.acks.note_receipt(receipt))
+                state.commit(&coordinator, caller.clone())
             }
         };
         let is_visible = matches!(*state, State::Alone(_));
@@ -246,6 +247,7 @@ fn publish_remaining(held: Option<Arc<Held>>, caller: &CallerState) {
 impl Drop for Transaction {
     fn drop(&mut self) {
         self.caller.set_transaction(None);
+        self.caller.waits.add(self.open.waits.take());
         if self.open.kind == TransactionKind::CommandsWithScript && self.open.has_found_stream() {
             self.caller.has_found_stream.store(true, Relaxed);
         }
@@ -309,12 +311,13 @@ impl Coordinator {
             return Err(Failure::TransactionTooLarge);
         }
         let borrows = (kind.has_script() && named > MANY_KEYS) || named - options.keys.len() >= MANY_REPEATS;
-        let ticket = caller.ticket();
-        let state = match self.lock_alone(&options).await? {
-            Some(alone) => Some(State::Alone(alone)),
-            None => Box::pin(join_group(self, options, ticket.as_deref())).await?,
+        let (ticket, since) = (caller.ticket(), Instant::now());
+        let mut locked = match self.lock_alone(&options).await {
+            Ok(None) => Box::pin(join_group(self, options, ticket.as_deref())).await,
+            alone => alone.map(|alone| alone.map(State::Alone)),
         };
-        let Some(mut state) = state else { return Ok(None) };
+        caller.waits.add(wait_to_begin(since, &mut locked));
+        let Some(mut state) = locked? else { return Ok(None) };
         if let State::Member(turn, _) = &mut state {
             caller.needs_locks.store(turn.group().is_confined, Relaxed);
             if borrows {
@@ -451,7 +454,10 @@ impl Coordinator {
         let failed = |failure| Some((vec![Outcome::Failed(failure); count], Times::at(Instant::now())));
         let mut transaction = match self.begin_admitted(&state, options).await {
             Ok(transaction) => transaction?,
-            Err(failure) => return failed(failure),
+            Err(failure) => {
+                caller.note_waits(state.waits.take());
+                return failed(failure);
+            }
         };
         let ids: Vec<_> =
             caller.ticket.iter().flat_map(|ticket| operations.iter().map(|one| ticket.id_of(one))).collect();
@@ -465,7 +471,22 @@ impl Coordinator {
         }
         let committed = transaction.commit().await.await;
         caller.acks().inspect(|own| own.include(&state.acks));
+        caller.note_waits(state.waits.take());
         committed.map_or_else(failed, |_| Some(ran))
+    }
+}
+
+/// Divides the time that a transaction took to begin into the round trip for its locks, and the wait for their holders.
+fn wait_to_begin(since: Instant, locked: &mut Result<Option<State>, Failure>) -> Waits {
+    let waited = Waits::for_locks(since);
+    match locked {
+        Ok(Some(State::Member(turn, _))) => {
+            let group = turn.group();
+            let peers_us = waited.lock_us.min(group.lock_round.as_micros() as u64);
+            Waits { lock_us: waited.lock_us - peers_us, peers_us, slowest: *group.responder.lock(), ..waited }
+        }
+        Ok(Some(_)) | Err(Failure::Busy) => waited,
+        Ok(None) | Err(_) => Waits::for_peers(since, None),
     }
 }
 

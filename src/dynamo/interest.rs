@@ -240,6 +240,11 @@ impl Subscriber {
         self.sources.iter().flatten().filter(|(_, source)| source.is_lost).map(|(node, _)| node)
     }
 
+    /// The nodes that were isolated at the latest tick, and have had no subscription since.
+    pub fn isolated(&self) -> impl Iterator<Item = &NodeId> {
+        self.lost().filter(|node| self.isolated.contains(node))
+    }
+
     /// Advances one tick, and schedules the renewal of every subscription. Returns whether changes may have been
     /// missed.
     pub fn tick(&mut self, is_member: impl Fn(&NodeId) -> bool, isolated: BTreeSet<NodeId>) -> bool {

@@ -6,7 +6,7 @@ use super::Membership;
 use super::view::View;
 use crate::config::BestEffort;
 use crate::domain::fault_injection::{Mutation, is_broken};
-use crate::domain::key::DATABASES;
+use crate::domain::key::{DATABASES, Partition};
 use crate::domain::policy::Policy;
 use crate::dynamo::gossip::registers::Registers;
 use std::sync::atomic::Ordering::Relaxed;
@@ -43,6 +43,21 @@ impl Membership {
             BestEffort::Auto => policy.r.min(policy.w) <= policy.n / 2 && !view.has_regions(),
             setting => setting == BestEffort::Yes,
         }
+    }
+
+    /// The number of a stored database's partitions that lack a read or a write quorum for Redis commands.
+    pub fn unserved_partitions(&self, view: &View, database: u8) -> usize {
+        if view.nodes.iter().all(|node| node.is_dead || node.is_reachable()) {
+            return 0;
+        }
+        let policy = self.for_redis(view, database, view.policy(database));
+        let is_unserved = |partition: &Partition| {
+            let homes = view.read_homes_in(*partition, database);
+            let replicas = if policy.sloppy { view.ring.preference(*partition) } else { homes };
+            let reachable = replicas.iter().filter(|node| view.node(**node).is_reachable()).count();
+            reachable < usize::from(policy.r.max(policy.w)).min(homes.len())
+        };
+        (0..view.ring.partitions().count()).map(|number| Partition(number as u16)).filter(is_unserved).count()
     }
 
     /// A policy as it applies to Redis commands. Fallback nodes count toward their quorums only in a best-effort database.

@@ -13,7 +13,7 @@
 use super::cluster::{CLUSTER_FILE, REGISTERS_FILE, saved_state};
 use super::error::{Exit, StartError};
 use crate::command::cluster::tls_ports;
-use crate::command::dynamis::backup::{LAST_BACKUP, RESTORED_FROM};
+use crate::command::dynamis::backup::{BACKUP_DUE, LAST_BACKUP, RESTORED_FROM};
 use crate::command::sentinel::ports;
 use crate::config::Config;
 use crate::dynamo::gossip::identity::Dismissal;
@@ -213,7 +213,7 @@ fn move_registers(data_dir: &DataDir, original_id: u64, new_id: u64) -> Result<(
     let (id, registers) = SharedRegisters::decode(&saved).map_err(|error| StartError::Setting(error.to_string()))?;
     if id == original_id {
         let mut registers = Arc::unwrap_or_clone(registers);
-        for prefix in [tls_ports::PREFIX, ports::PREFIX, LAST_BACKUP, RESTORED_FROM] {
+        for prefix in [tls_ports::PREFIX, ports::PREFIX, LAST_BACKUP, BACKUP_DUE, RESTORED_FROM] {
             registers.discard(prefix);
         }
         data_dir.write_checksummed(REGISTERS_FILE, &SharedRegisters::encode(new_id, &registers))?;

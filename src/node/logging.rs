@@ -97,7 +97,7 @@ fn log_panics() {
     }));
 }
 
-/// Logs Dynamis's events at the configured level, and only warnings and errors from libraries.
+/// Logs Dynamis's events at the configured level, every audit line, and only warnings and errors from libraries.
 fn filter(level: LogLevel) -> Targets {
     let own = match level {
         LogLevel::Debug => LevelFilter::TRACE,
@@ -105,7 +105,10 @@ fn filter(level: LogLevel) -> Targets {
         LogLevel::Notice => LevelFilter::INFO,
         LogLevel::Warning => LevelFilter::WARN,
     };
-    Targets::new().with_default(own.min(LevelFilter::WARN)).with_target("dynamis", own)
+    Targets::new()
+        .with_default(own.min(LevelFilter::WARN))
+        .with_target("dynamis", own)
+        .with_target(AUDIT, LevelFilter::INFO)
 }
 
 /// Writes events as text or as JSON.
@@ -230,8 +233,10 @@ const BURST: u32 = 100;
 /// After a burst, a statement may write one line per interval.
 const INTERVAL: Duration = Duration::from_secs(5);
 
-/// The modules that pass on unrelated lines through one statement: backtraces, and the output of `redis.log`.
-const UNLIMITED: [&str; 2] = ["dynamis::node::logging", "dynamis::lua::redis"];
+const AUDIT: &str = "dynamis::command::observe::audit";
+
+/// The modules that pass on unrelated lines through one statement: backtraces, the output of `redis.log`, and the audit.
+const UNLIMITED: [&str; 3] = ["dynamis::node::logging", "dynamis::lua::redis", AUDIT];
 
 /// The state of each statement that has logged.
 #[derive(Default)]

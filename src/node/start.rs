@@ -13,7 +13,7 @@ use crate::command::admin::shared_settings;
 use crate::command::cluster::tls_ports;
 use crate::command::connection::pubsub::local_subscribers::LocalSubscribers;
 use crate::command::dynamis::policy;
-use crate::command::observe::{keyspace_events, latency, status};
+use crate::command::observe::{audit, keyspace_events, latency, status};
 use crate::command::run::{batch, collection};
 use crate::command::{self, Server, acl};
 use crate::config::Config;
@@ -88,6 +88,7 @@ impl Node {
         let tls = Arc::new(Tls::default());
         tls.load(&config)?;
         let users: Arc<[(String, Rules)]> = acl::configured::read(&config).map_err(StartError::Setting)?.into();
+        audit::parse(&config.audit_commands).map_err(|why| StartError::Setting(format!("audit-commands: {why}")))?;
         let entrances = entrances(&config).await?;
         let nodes = listen(&config.bind, config.cluster_port(), config.tcp_backlog).await?;
         let admin = match config.admin_port {

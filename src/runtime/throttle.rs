@@ -174,8 +174,16 @@ impl RepairThrottle {
         task: Task,
         step: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, JoinError> {
-        // Only an export reads a snapshot. The other tasks share the live store's locks with clients.
-        let priority = if task == Task::Export { Priority::Low } else { Priority::Normal };
+        self.work_at(Priority::Normal, task, step).await
+    }
+
+    /// Like [`RepairThrottle::work`], for a step that may not need the live store's locks.
+    pub async fn work_at<T: Send + 'static>(
+        &self,
+        priority: Priority,
+        task: Task,
+        step: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, JoinError> {
         let (result, cpu_time) = background::run(priority, step).await?;
         self.take_cpu_time(task, cpu_time).await;
         Ok(result)

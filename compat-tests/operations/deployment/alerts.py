@@ -30,6 +30,7 @@ CASES = [
     ("RegionBehind", "regions_behind_max_seconds", "0 60 0x9", "60+60x9", 1),
     ("RegionWithoutQuorum", "regions_broken_promises", "1x8 0x9", "0 1x20", 11),
     ("BackupOld", "last_backup_age_seconds", "-1 93600x9", "93600+60x9", 1),
+    ("BackupBehind", "backup_overdue_seconds", "0 300x9", "300+60x9", 1),
     ("MemberForgotten", "members_forgotten_total", "1x9", "0 1x9", 1),
     ("TooFewMembers", "members_missing", "1x8 0x9", "0 1x20", 11),
     ("RingChangeBlocked", "ring_change_blocked", "1x8 0x9", "0 1x20", 11),

@@ -17,6 +17,7 @@ use super::{maxclients, policy_settings, shared_settings};
 use crate::command::acl::users::PREFIX;
 use crate::command::arguments::is;
 use crate::command::cluster::tls_ports;
+use crate::command::observe::audit;
 use crate::command::step::Step;
 use crate::command::{CommandContext, Server, acl, done, failure, text};
 use crate::config::{Config, REDACTED, load};
@@ -213,6 +214,7 @@ fn changed(before: &Config, pairs: &[Bytes]) -> Result<Config, Reply> {
         after.change(name, value).map_err(|why| failed(name, &why.reason()))?;
     }
     after.check().map_err(|why| failed(&names[0], &why.to_string()))?;
+    audit::parse(&after.audit_commands).map_err(|why| failed("audit-commands", &why))?;
     if after.maxclients > before.maxclients {
         maxclients::admit(after.maxclients).map_err(|why| failed("maxclients", &why))?;
     }

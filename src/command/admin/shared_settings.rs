@@ -1,7 +1,8 @@
 //! The settings that apply to the whole cluster, and are kept in the shared registers under their own names.
 //!
 //! A subscriber on one node should receive the keyspace events of all nodes, and an eviction deletes a key on all of
-//! them. A new stream or Bloom filter should get the same limits whichever node creates it.
+//! them. A new stream or Bloom filter should get the same limits whichever node creates it, and an audit should
+//! cover the clients of every node.
 //!
 //! # Contract
 //! - `CONFIG SET` changes such a setting on every node, and the change survives restarts.
@@ -22,7 +23,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// The names of the cluster-wide settings.
-pub const NAMES: [&str; 7] = [
+pub const NAMES: [&str; 8] = [
+    "audit-commands",
     "notify-keyspace-events",
     "maxmemory-policy",
     "stream-idmp-duration",
@@ -66,6 +68,7 @@ pub fn follow(server: &Server, registers: &Registers) {
 pub fn take(server: &Server, config: &Config) {
     let events = config.notify_keyspace_events;
     server.keyspace_events.set(events);
+    server.audit.configure(&config.audit_commands);
     // An expiring hash field publishes `hexpired`. If it was the last field, it also publishes `del`.
     let wants = |class: u8| events.is_on() && events.has(class);
     server.coordinator.interests.set_publishes_expiry(wants(b'x'), wants(b'h') || wants(b'g'));

@@ -33,6 +33,9 @@ use std::time::Duration;
 /// The shared register with the start of the last complete backup, in Unix milliseconds.
 pub const LAST_BACKUP: &str = "last-backup";
 
+/// The shared register with the time at which a continuous backup should have reported again, in Unix milliseconds.
+pub const BACKUP_DUE: &str = "backup-due";
+
 /// The shared register with the ID of the cluster whose backup was last restored into this one.
 pub const RESTORED_FROM: &str = "restored-from";
 
@@ -57,6 +60,12 @@ fn generation(server: &Server, snapshot: Option<&Snapshot>, stored: u8) -> Strin
 pub fn last_backup_age_s(server: &Server) -> Option<u64> {
     let started_ms: u64 = server.coordinator.registers.get().get(LAST_BACKUP)?.parse().ok()?;
     Some(server.coordinator.now_ms().saturating_sub(started_ms) / 1000)
+}
+
+/// The seconds by which a continuous backup is late; 0 if it is not, or if there is none.
+pub fn backup_overdue_s(server: &Server) -> u64 {
+    let due_ms: Option<u64> = server.coordinator.registers.get().get(BACKUP_DUE).and_then(|text| text.parse().ok());
+    due_ms.map_or(0, |due_ms| server.coordinator.now_ms().saturating_sub(due_ms) / 1000)
 }
 
 fn digest_reply(digest: Digest) -> Reply {
@@ -198,10 +207,22 @@ pub fn stable(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step,
     })))
 }
 
-/// `DYN.BACKEDUP age-ms`: records that a backup which began this long ago is complete.
+/// `DYN.BACKEDUP age-ms [EVERY interval-ms] | STOP`: records that a backup which began this long ago is complete, and when
+/// the next one is due. `STOP` records that none is due.
 pub fn backed_up(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
-    let started_ms = context.now_ms.saturating_sub(integer(&arguments[1])?.max(0).unsigned_abs());
-    Ok(set_register(context, LAST_BACKUP, started_ms.to_string(), "record of the backup"))
+    let milliseconds = |argument| integer(argument).map(|ms| ms.max(0).unsigned_abs());
+    let started_ms = |age| milliseconds(age).map(|age_ms| context.now_ms.saturating_sub(age_ms));
+    let times = match &arguments[1..] {
+        [word] if is(word, "STOP") => vec![(BACKUP_DUE, None)],
+        [age] => vec![(LAST_BACKUP, Some(started_ms(age)?))],
+        [age, word, interval] if is(word, "EVERY") => {
+            let started_ms = started_ms(age)?;
+            vec![(LAST_BACKUP, Some(started_ms)), (BACKUP_DUE, Some(started_ms + milliseconds(interval)?))]
+        }
+        _ => return Err(syntax_error()),
+    };
+    let values = times.into_iter().map(|(name, ms)| (name, ms.map(|ms| ms.to_string())));
+    Ok(set_registers(context, values.collect(), "record of the backup"))
 }
 
 /// The ID of the cluster whose backup was last restored into this one, or an empty string.
@@ -218,10 +239,18 @@ pub fn restored_from(context: &mut CommandContext, arguments: &[Bytes]) -> Step 
 }
 
 pub(super) fn set_register(context: &CommandContext, name: &'static str, value: String, noun: &'static str) -> Step {
+    set_registers(context, vec![(name, Some(value))], noun)
+}
+
+fn set_registers(context: &CommandContext, values: Vec<(&'static str, Option<String>)>, noun: &'static str) -> Step {
     let (coordinator, now_ms) = (context.server.coordinator.clone(), context.now_ms);
     let by = coordinator.view().own().tag;
     Step::Wait(Box::pin(async move {
-        let changed = coordinator.registers.change(|registers| registers.set(name, Some(value), now_ms, by));
+        let changed = coordinator.registers.change(|registers| {
+            for (name, value) in values {
+                registers.set(name, value, now_ms, by);
+            }
+        });
         failure::of_all_nodes(changed.await, noun, "recorded")
     }))
 }

@@ -1,9 +1,9 @@
-//! `DYN.CHANGES`: the names of the keys that have changed, with which a migration follows the cluster.
+//! `DYN.CHANGES`: the names of the keys that have changed, with which a migration or a backup follows the cluster.
 
 use crate::command::arguments::{is, syntax_error};
 use crate::command::step::Step;
 use crate::command::{CommandContext, done};
-use crate::coordinator::interest::feed::{FEEDS_MAX, Feed};
+use crate::coordinator::interest::feed::{Extent, FEEDS_MAX, Feed};
 use crate::domain::key::DATABASES;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
@@ -25,12 +25,13 @@ pub fn changes(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     context.session.feed = Some(feed.clone());
     Step::Wait(Box::pin(async move {
         feed.registered().await;
-        let is_complete = catches_up && feed.catch_up().await;
+        let extent = if catches_up { feed.catch_up().await } else { Extent::Partial };
         let (keys, databases, mut listed) = (feed.take(), coordinator.databases(), Vec::new());
-        let status = match keys {
-            None => "missed",
-            Some(_) if is_complete => "complete",
-            Some(_) => "partial",
+        let status = match extent {
+            _ if keys.is_none() => "missed",
+            Extent::Complete => "complete",
+            Extent::WithoutIsolated => "isolated",
+            Extent::Partial => "partial",
         };
         for key in keys.into_iter().flatten() {
             if let Some(index) = (0..DATABASES).find(|index| databases.stored(*index) == key.database()) {

@@ -101,6 +101,7 @@ fn explanation(id: u64, slow: &Slow, view: &View) -> Reply {
         ("client", Reply::text(slow.address.clone())),
         ("client-name", Reply::Bulk(slow.name.clone())),
         ("turn-us", phase(Phase::Turn)),
+        ("lock-us", phase(Phase::Lock)),
         ("storage-us", phase(Phase::Storage)),
         ("fsync-us", phase(Phase::Fsync)),
         ("peers-us", phase(Phase::Peers)),
@@ -166,7 +167,7 @@ mod tests {
     #[test]
     fn entry_reports_its_phases_and_the_slowest_replica() {
         let view = View::five();
-        let waits = Waits { turn_us: 0, peers_us: 60, fsync_us: 10, slowest: Some(view.nodes[2].tag) };
+        let waits = Waits { turn_us: 0, lock_us: 5, peers_us: 60, fsync_us: 10, slowest: Some(view.nodes[2].tag) };
         let slow = |waits| Slow { at_s: 1, took_us: 100, waits, ..Slow::default() };
         let entries = |waits| match explanation(7, &slow(waits), &view) {
             Reply::Map(entries) => entries,
@@ -176,8 +177,8 @@ mod tests {
             entries.iter().find(|(key, _)| *key == Reply::text(name)).map(|(_, value)| value.clone())
         };
         let fields = entries(waits);
-        let phases = ["turn-us", "storage-us", "fsync-us", "peers-us"].map(|name| value(&fields, name));
-        assert_eq!(phases, [0, 30, 10, 60].map(|us| Some(Reply::Integer(us))));
+        let phases = ["turn-us", "lock-us", "storage-us", "fsync-us", "peers-us"].map(|name| value(&fields, name));
+        assert_eq!(phases, [0, 5, 25, 10, 60].map(|us| Some(Reply::Integer(us))));
         let third = view.nodes[2].client_address();
         assert_eq!(value(&fields, "slowest-replica"), Some(Reply::text(third)));
         let alone = entries(Waits { peers_us: 0, ..waits });

@@ -15,6 +15,7 @@ use crate::command::dynamis::regions;
 use crate::command::dynamis::ring::known_id;
 use crate::command::step::Step;
 use crate::command::{CommandContext, DYNAMIS_VERSION, Server, done};
+use crate::domain::key::DATABASES;
 use crate::dynamo::message::status::{Interval, StatusRequest};
 use crate::membership::view::{Node, View};
 use crate::resp::encode::Protocol;
@@ -42,6 +43,10 @@ const FIGURES: [(&str, &str); 10] = [
     ("last-backup-age-s", "dynamis_last_backup_age_seconds"),
     ("evicted-keys", "dynamis_evicted_keys_total"),
 ];
+
+/// The counters that grow while requests lack their replicas.
+const OUTAGE_COUNTERS: [&str; 3] =
+    ["dynamis_quorums_missed_total", "dynamis_transactions_unisolated_total", "dynamis_unsure_waits_total"];
 
 /// `DYN.STATUS`
 pub fn status(context: &mut CommandContext, _arguments: &[Bytes]) -> Step {
@@ -166,8 +171,20 @@ fn summary(server: &Arc<Server>) -> Reply {
         ("alerts", Reply::Array(alerts(server, &view, &values))),
         ("cluster-name", Reply::text(server.config.load().cluster_name.clone())),
         ("down-since", Reply::Map(lost.collect())),
+        ("unserved-partitions", unserved_partitions(server, &view)),
+        (
+            "outage-events",
+            Reply::number(OUTAGE_COUNTERS.iter().filter_map(|name| values.get(name)).sum::<f64>() as u64),
+        ),
     ]);
     Reply::fields(fields)
+}
+
+/// For each database, the number of partitions in which this node cannot serve both the reads and the writes of Redis commands.
+fn unserved_partitions(server: &Server, view: &View) -> Reply {
+    let (membership, databases) = (server.coordinator.membership(), server.coordinator.databases());
+    let count = |index| Reply::number(membership.unserved_partitions(view, databases.stored(index)));
+    Reply::Array((0..DATABASES).map(count).collect())
 }
 
 fn alerts(server: &Server, view: &View, values: &Values) -> Vec<Reply> {

@@ -64,13 +64,18 @@ impl Spool {
 
     fn append(&self, bytes: &[u8]) -> Option<Piece> {
         let (file, start) = match self.pieces.last() {
-            None => (Arc::new(unnamed_file(&std::env::temp_dir()).or_else(|_| unnamed_file(Path::new("."))).ok()?), 0),
+            None => (Arc::new(temporary_file().ok()?), 0),
             Some(Piece::InFile(file, last)) => (file.clone(), last.end),
             Some(Piece::InMemory(_)) => return None,
         };
         (&*file).write_all(bytes).ok()?;
         Some(Piece::InFile(file, start..start + bytes.len() as u64))
     }
+}
+
+/// Creates a file that disappears when it is closed.
+pub fn temporary_file() -> io::Result<File> {
+    unnamed_file(&std::env::temp_dir()).or_else(|_| unnamed_file(Path::new(".")))
 }
 
 fn unnamed_file(folder: &Path) -> io::Result<File> {

@@ -20,6 +20,7 @@
 
 mod accesses;
 pub mod admit;
+mod auditing;
 mod blocking;
 mod boundaries;
 mod count;
@@ -42,14 +43,14 @@ use crate::command::cluster::redirect;
 use crate::command::connection::transaction::{GO, QUEUED};
 use crate::command::failure::{LOOKING, out_of_step};
 use crate::command::observe::keyspace_events::Watching;
-use crate::command::observe::observers;
+use crate::command::observe::{observers, phases};
 use crate::command::script::cache::LongRun;
 use crate::command::step::{Outcomes, Step, Waiting};
 use crate::command::table::execution::MultiKey;
 use crate::command::table::{self, Entry, Found, flag};
 use crate::command::{CommandContext, ScriptCommands, Server};
 use crate::coordinator::deliveries::Delivery;
-use crate::coordinator::request::waits::Times;
+use crate::coordinator::request::waits::{Times, Waits};
 use crate::domain::allowance::{Claim, Refused};
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::resp::reply::Reply;
@@ -123,6 +124,7 @@ async fn run_in_rounds<P: Presence + Sync>(
     let ended = scheduler::run(&mut batch).await;
     batch.settle().await;
     tracking::end_batch(batch.session);
+    batch.audit(true);
     batch.account();
     if let Some(watching) = &mut batch.watching {
         let rest = watching.rest();
@@ -242,6 +244,10 @@ struct RequestBatch<'a, P> {
     orders_events: bool,
     /// How long the batch had run when its commands were last counted, in microseconds.
     accounted_us: u64,
+    /// When the batch began, in Unix milliseconds.
+    began_ms: u64,
+    /// Whether a command that has started needs an [audit line](auditing).
+    has_audited: bool,
 }
 
 impl<'a, P> RequestBatch<'a, P> {
@@ -290,6 +296,8 @@ impl<'a, P> RequestBatch<'a, P> {
             watching: Watching::begin(&server.keyspace_events),
             orders_events: false,
             accounted_us: 0,
+            began_ms: now_ms,
+            has_audited: false,
         }
     }
 
@@ -302,6 +310,20 @@ impl<'a, P> RequestBatch<'a, P> {
                 pending.refusal = Some(Box::new(refusal));
             }
         }
+    }
+
+    /// Takes the waits of the connection so far. A batch that runs within another one leaves them to that.
+    fn take_waits(&self) -> Waits {
+        if self.session.is_script || self.proxied.is_some() {
+            Waits::default()
+        } else {
+            self.session.caller.waits.take()
+        }
+    }
+
+    /// Reads the clock, and returns the microseconds since the batch began.
+    fn read_clock(&mut self) -> u64 {
+        self.timings.read(self.take_waits())
     }
 
     /// Waits until the transactions so far may be acknowledged.
@@ -319,7 +341,7 @@ impl<'a, P> RequestBatch<'a, P> {
                 pending_reply::finish_error(self.server, self.session, line);
             }
         }
-        let took_us = self.timings.read();
+        let took_us = self.read_clock();
         let server = self.server;
         let config = server.config.load();
         let since_us = took_us - self.accounted_us;
@@ -395,7 +417,10 @@ impl<'a, P> RequestBatch<'a, P> {
         let time = &self.server.coordinator.replica().clock.time;
         let longer = (!time.is_certain())
             .then(|| pending_reply.found?.command.with_longer_ttl(arguments, time.expiry_extension_ms()?));
-        let step = handler(&mut context, longer.flatten().as_deref().unwrap_or(arguments));
+        let mut step = handler(&mut context, longer.flatten().as_deref().unwrap_or(arguments));
+        if let (Step::Wait(_) | Step::Start(_), Some(entry)) = (&step, pending_reply.found) {
+            step = phases::count_wait(self.server.coordinator.is_single_node(), self.session, entry, step);
+        }
         match (&mut self.watching, pending_reply.found) {
             (Some(watching), Some(entry)) => watching.listen((number, entry), arguments, self.session.stored(), step),
             _ => step,
@@ -539,6 +564,8 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         let wanted = child || self.session.take_reply();
         self.pending[position].scope = self.session.scope;
         self.pending[position].began = self.timings.now();
+        self.pending[position].awaits_audit = self.pending[position].found.is_some_and(|entry| self.is_audited(entry));
+        self.has_audited |= self.pending[position].awaits_audit;
         self.show(self.pending[position].found);
         let step = self.dispatch(number);
         let reads_only = reads_only && !(child && writes(&step));
@@ -660,14 +687,15 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
             self.may_postpone = false;
             read_budget.close();
         }
+        let earlier = self.take_waits();
         let (mut outcomes, Times { begun, ended, waits }) =
             self.server.coordinator.run_timed(operations, caller, read_budget).await;
         if self.early_replies.is_exhausted() && !is_postponed {
             scheduler::fail_deferred(&mut outcomes);
         }
-        self.timings.note(begun);
-        self.timings.note(ended);
-        self.timings.note_waits(waits);
+        let waits = waits.and(self.take_waits());
+        self.timings.note(begun, earlier);
+        self.timings.note(ended, waits);
         if self.server.config.load().latency_tracking {
             self.server.stats.phases.round((ended - begun).as_micros() as u64 + waits.turn_us, waits);
         }
@@ -687,14 +715,15 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         }
         // A scan sees only what the store has committed.
         self.settle().await;
-        self.timings.read();
+        self.audit(false);
+        self.read_clock();
         let reply = tokio::select! {
             biased;
             reply = waiting => Some(reply),
             () = self.session.client.killed() => None,
             () = self.presence.gone() => None,
         };
-        self.timings.read();
+        self.read_clock();
         self.now_ms();
         self.reply_memory.was_waited_for = true;
         reply

@@ -20,7 +20,7 @@ pub struct Reading(u32);
 pub struct Timings {
     started: Instant,
     readings_us: SmallVec<[u64; 8]>,
-    /// The waits of each round, with the number of readings at its end.
+    /// The waits between two readings, with the number of readings at their end.
     waits: SmallVec<[(u32, Waits); 1]>,
 }
 
@@ -34,26 +34,24 @@ impl Timings {
         self.started
     }
 
-    /// Reads the clock, and returns the microseconds since the start.
-    pub fn read(&mut self) -> u64 {
-        self.note(Instant::now())
+    /// Reads the clock. See [`Timings::note`].
+    pub fn read(&mut self, waits: Waits) -> u64 {
+        self.note(Instant::now(), waits)
     }
 
-    /// Records a reading that the caller has just taken, and returns the microseconds since the start.
-    pub fn note(&mut self, now: Instant) -> u64 {
+    /// Records a reading, and the waits since the previous one. Returns the microseconds since the start.
+    pub fn note(&mut self, now: Instant, waits: Waits) -> u64 {
         let us = now.duration_since(self.started).as_micros() as u64;
         self.readings_us.push(us);
+        if waits != Waits::default() {
+            self.waits.push((self.now().0, waits));
+        }
         us
     }
 
-    /// Records the waits of the round that ended at the last reading.
-    pub fn note_waits(&mut self, waits: Waits) {
-        self.waits.push((self.now().0, waits));
-    }
-
-    /// The total waits of the rounds between two points.
+    /// The total waits in the time that [`Timings::between_us`] covers.
     pub fn waits_between(&self, began: Reading, answered: Reading) -> Waits {
-        let rounds = self.waits.iter().filter(|(ended, _)| began.0 < *ended && *ended <= answered.0);
+        let rounds = self.waits.iter().filter(|(ended, _)| began.0 < *ended && *ended <= answered.0 + 1);
         rounds.fold(Waits::default(), |all, (_, waits)| all.and(*waits))
     }
 
@@ -90,9 +88,8 @@ mod tests {
         let mut timings = Timings::start();
         let round = |timings: &mut Timings, peers_us| {
             let began = timings.now();
-            timings.read();
-            timings.read();
-            timings.note_waits(Waits { peers_us, ..Waits::default() });
+            timings.read(Waits::default());
+            timings.read(Waits { peers_us, ..Waits::default() });
             (began, timings.now())
         };
         let (first, second) = (round(&mut timings, 5), round(&mut timings, 70));

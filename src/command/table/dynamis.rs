@@ -109,9 +109,15 @@ pub(super) const COMMANDS: &[Command] = &[
         .categories(&["connection"])
         .help(SINCE, "Waits until every earlier write is on the disks of all its home nodes.")
         .takes_arguments(&[integer("timeout-ms")]),
-    command("dyn.backedup", 2, ADMIN, Group::Dynamis)
-        .help(SINCE, "Records that a backup which began this long ago is complete.")
-        .takes_arguments(&[integer("age-ms")]),
+    command("dyn.backedup", -2, ADMIN, Group::Dynamis)
+        .help(SINCE, "Records that a backup which began this long ago is complete, and when the next one is due.")
+        .takes_arguments(&[one_of(
+            "record",
+            &[
+                block("backup", &[integer("age-ms"), integer("interval-ms").after("EVERY").optional()]),
+                token("stop", "STOP"),
+            ],
+        )]),
     command("dyn.restoredfrom", 2, ADMIN, Group::Dynamis)
         .help(SINCE, "Records that a whole backup of another cluster has been restored into this one.")
         .takes_arguments(&[string("cluster-id")]),

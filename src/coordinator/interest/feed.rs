@@ -1,6 +1,6 @@
 //! A feed collects the keys that change anywhere in the cluster, until its reader fetches them.
 
-use super::Interests;
+use super::{Interests, find_isolated};
 use crate::domain::key::StorageKey;
 use crate::dynamo::interest::Unread;
 use crate::dynamo::message::interest::{Subscribe, Topic, body};
@@ -20,6 +20,17 @@ const ATTEMPTS_MAX: usize = 8;
 
 /// Expiry is a change too, because it can uncover an older sibling.
 const TOPICS: [Topic; 2] = [Topic::AllKeys, Topic::Expiry];
+
+/// Which of the changes that ended before [`Feed::catch_up`] a feed has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Extent {
+    /// All of them.
+    Complete,
+    /// All that the cluster can read. The others are only on nodes that no peer reaches.
+    WithoutIsolated,
+    /// Some reports may still arrive.
+    Partial,
+}
 
 /// An open feed. Dropping it closes it.
 pub struct Feed {
@@ -48,17 +59,28 @@ impl Feed {
         self.interests.state.lock().feeds.get_mut(&self.number)?.take()
     }
 
-    /// Asks all nodes for their outstanding reports. Returns whether the feed now has every change that ended before
-    /// the call.
-    pub async fn catch_up(&self) -> bool {
-        self.interests.report_unsettled();
-        let (view, mut asked) = (self.interests.peers.view(), Vec::new());
+    /// Asks all nodes for their outstanding reports.
+    pub async fn catch_up(&self) -> Extent {
+        let interests = &self.interests;
+        interests.report_unsettled();
+        let candidates = interests.state.lock().subscriber.isolated().copied().collect();
+        // One of them may have returned since the latest tick.
+        let isolated = find_isolated(&interests.peers, candidates).await;
+        let (view, mut asked) = (interests.peers.view(), Vec::new());
         for (at, node) in view.nodes.iter().enumerate() {
-            if at != view.me && !node.is_dead {
+            if at != view.me && !node.is_dead && !isolated.contains(&node.id) {
                 asked.push(self.catch_up_with(node));
             }
         }
-        join_all(asked).await.iter().all(Option::is_some)
+        let has_all = join_all(asked).await.iter().all(Option::is_some);
+        if interests.has_missed_reset(&mut interests.state.lock()) {
+            interests.deliver(None, 0);
+        }
+        match has_all {
+            true if isolated.is_empty() => Extent::Complete,
+            true => Extent::WithoutIsolated,
+            false => Extent::Partial,
+        }
     }
 
     async fn catch_up_with(&self, node: &Node) -> Option<()> {

@@ -155,6 +155,7 @@ async fn run_combined(coordinator: Arc<Coordinator>, key: StorageKey, started: o
         (outcomes, times) = coordinator.run_part(vec![operation], caller).await;
     }
     drop(round);
+    times.waits = times.waits.and(state.waits.take());
     let mut outcome = outcomes.pop().unwrap_or(Outcome::Failed(Failure::ForwardLost));
     for (part, member) in members {
         // The connection may have closed, but what it wrote remains in effect.

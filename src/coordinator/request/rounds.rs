@@ -102,6 +102,7 @@ impl<'a> Rounds<'a> {
                     () = Box::pin(disk_stalls(coordinator)), if may_leave && !is_stalled => Ok(None),
                 };
                 self.attempts.allow(Delay::Waited(since.elapsed()));
+                caller.note_waits(Waits::for_locks(since));
                 first_homes.turn = generation.and_then(|generation| coordinator.first_homes.resume(generation));
                 match admitted {
                     Ok(Some(pass)) if first_homes.turn.is_some() == generation.is_some() => pass,
@@ -323,8 +324,11 @@ impl<'a> Rounds<'a> {
             if let NextRound::After(pause) = next {
                 if !pause.is_zero() {
                     sleep(pause).await;
+                    waits = waits.and(Waits::for_peers(now, None));
                 }
+                let since = Instant::now();
                 coordinator.wait_for_drafts(&operations).await;
+                waits = waits.and(Waits::for_locks(since));
                 let time = coordinator.peers.time_for(large_write_limiter::written_bytes(&operations));
                 self.attempts.allow(Delay::Restarted(Instant::now(), time));
             }

@@ -369,7 +369,7 @@ impl Coordinator {
             // Another home node may take as long to load its own indexes.
             deadline += 2 * Box::pin(self.load_indexes(&operations)).await;
         }
-        let (mut heavy, mut waited) = Default::default();
+        let (mut heavy, mut waited) = (Answered::default(), Waits::default());
         if let Some(open) = caller.transaction() {
             return (Box::pin(open.run(self, &operations, caller.read_budget)).await, Waits::default());
         }
@@ -390,6 +390,7 @@ impl Coordinator {
             if forwarding == Forwarding::Once && operations.iter().any(|operation| operation.kind.is_read()) {
                 let begun = Instant::now();
                 Box::pin(leased::ask_homes(self, &operations, &mut outcomes, caller)).await;
+                waited = waited.and(Waits::for_peers(begun, None));
                 deadline += begun.elapsed();
             }
             let mut outcomes = outcomes.into_iter();
@@ -413,7 +414,9 @@ impl Coordinator {
         };
         rounds.check_resets(&batch, &mut outcomes);
         if let Some((leaves, writes)) = unconfirmed {
+            let begun = Instant::now();
             Box::pin(leases.confirm(leaves, writes)).await;
+            waited = waited.and(Waits::for_peers(begun, None));
         }
         if leases.granted() & !databases != 0 && is_final {
             // A database has got its first lease while the batch ran.

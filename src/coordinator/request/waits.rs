@@ -1,10 +1,13 @@
 //! The latency breakdown of a batch: what it waited for, and which other node delayed it.
 //!
 //! # Contract
-//! - It uses only clock readings that are taken anyway, so it adds no measurements.
+//! - A plain batch that need not queue uses only clock readings that are taken anyway.
 //! - The parts add up to at most the total. The remainder is time spent on this node, in storage or on the CPU.
 
 use crate::domain::causality::NodeTag;
+use parking_lot::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -13,6 +16,8 @@ use tokio::time::Instant;
 pub struct Waits {
     /// The wait for memory and for a large-write permit, in microseconds.
     pub turn_us: u64,
+    /// The wait for keys that other requests hold.
+    pub lock_us: u64,
     /// The wait for other nodes.
     pub peers_us: u64,
     /// The wait for an fsync of this node's log.
@@ -21,12 +26,32 @@ pub struct Waits {
     pub slowest: Option<NodeTag>,
 }
 
+fn micros_since(since: Instant) -> u64 {
+    since.elapsed().as_micros() as u64
+}
+
 impl Waits {
+    /// A wait for locks that has just ended.
+    pub fn for_locks(since: Instant) -> Waits {
+        Waits { lock_us: micros_since(since), ..Waits::default() }
+    }
+
+    /// A wait for other nodes that has just ended, with the node that ended it, if that is known.
+    pub fn for_peers(since: Instant, slowest: Option<NodeTag>) -> Waits {
+        Waits { peers_us: micros_since(since), slowest, ..Waits::default() }
+    }
+
+    /// A wait for this node's log that has just ended.
+    pub fn for_fsync(since: Instant) -> Waits {
+        Waits { fsync_us: micros_since(since), ..Waits::default() }
+    }
+
     /// Adds the waits of a later round.
     #[must_use]
     pub fn and(self, other: Waits) -> Waits {
         Waits {
             turn_us: self.turn_us.saturating_add(other.turn_us),
+            lock_us: self.lock_us.saturating_add(other.lock_us),
             peers_us: self.peers_us.saturating_add(other.peers_us),
             fsync_us: self.fsync_us.saturating_add(other.fsync_us),
             slowest: if other.peers_us >= self.peers_us { other.slowest.or(self.slowest) } else { self.slowest },
@@ -36,14 +61,47 @@ impl Waits {
     /// Caps the parts so that their sum is at most `took_us`, because waits can overlap.
     #[must_use]
     pub fn within(self, took_us: u64) -> Waits {
-        let turn_us = self.turn_us.min(took_us);
-        let peers_us = self.peers_us.min(took_us - turn_us);
-        Waits { turn_us, peers_us, fsync_us: self.fsync_us.min(took_us - turn_us - peers_us), ..self }
+        let mut left_us = took_us;
+        let [turn_us, lock_us, peers_us, fsync_us] =
+            [self.turn_us, self.lock_us, self.peers_us, self.fsync_us].map(|us| {
+                let part_us = us.min(left_us);
+                left_us -= part_us;
+                part_us
+            });
+        Waits { turn_us, lock_us, peers_us, fsync_us, ..self }
     }
 
     /// The remainder of `took_us`, which was spent in this node's storage or on its CPU.
     pub fn own_us(self, took_us: u64) -> u64 {
-        took_us.saturating_sub(self.turn_us).saturating_sub(self.peers_us).saturating_sub(self.fsync_us)
+        [self.turn_us, self.lock_us, self.peers_us, self.fsync_us].into_iter().fold(took_us, u64::saturating_sub)
+    }
+}
+
+/// Collects the waits that belong to no single round, such as those for locks and commits.
+#[derive(Debug, Default)]
+pub struct WaitTally {
+    waits: Mutex<Waits>,
+    /// Lets plain commands avoid locking `waits`.
+    is_used: AtomicBool,
+}
+
+impl WaitTally {
+    pub fn add(&self, more: Waits) {
+        if more != Waits::default() {
+            let mut waits = self.waits.lock();
+            *waits = waits.and(more);
+            self.is_used.store(true, Relaxed);
+        }
+    }
+
+    /// Returns the waits since the last call.
+    #[inline]
+    pub fn take(&self) -> Waits {
+        if !self.is_used.load(Relaxed) {
+            return Waits::default();
+        }
+        self.is_used.store(false, Relaxed);
+        std::mem::take(&mut self.waits.lock())
     }
 }
 
@@ -116,6 +174,7 @@ impl WaitLog {
         });
         Waits {
             turn_us: 0,
+            lock_us: 0,
             peers_us: peers.map_or(0, |peers| u64::try_from(peers.as_micros()).unwrap_or(u64::MAX)),
             fsync_us: self.fsync_us,
             slowest: self.late.or(self.peer.map(|(node, _)| node)),
@@ -128,7 +187,7 @@ mod tests {
     use super::*;
 
     fn waits(turn_us: u64, peers_us: u64, fsync_us: u64, slowest: u64) -> Waits {
-        Waits { turn_us, peers_us, fsync_us, slowest: Some(NodeTag(slowest)) }
+        Waits { turn_us, lock_us: 0, peers_us, fsync_us, slowest: Some(NodeTag(slowest)) }
     }
 
     #[test]
@@ -137,6 +196,8 @@ mod tests {
         assert_eq!((all.within(100), all.within(100).own_us(100)), (waits(10, 90, 0, 1), 0));
         assert_eq!((some.within(100), some.own_us(100)), (some, 40));
         assert_eq!(some.within(5), waits(5, 0, 0, 1));
+        let locked = Waits { lock_us: 70, ..some };
+        assert_eq!((locked.within(100), locked.own_us(140)), (Waits { fsync_us: 0, ..locked }, 10));
     }
 
     #[test]

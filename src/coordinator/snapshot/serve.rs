@@ -9,6 +9,7 @@ use crate::dynamo::message::transaction::encode;
 use crate::membership::view::View;
 use crate::repair::pieces::borrow::open_here;
 use crate::replica::Replica;
+use crate::runtime::background::Priority;
 use crate::runtime::env::{boxed, spawn, spawn_blocking};
 use crate::runtime::throttle::task::Task;
 use bytes::Bytes;
@@ -64,7 +65,7 @@ impl Snapshots {
             Request::ReadSmall(keys) => {
                 snapshots.serve_read(id, move |replica| Response::Objects(read_small(replica, &keys)))
             }
-            Request::List(body) => snapshots.serve_read(id, move |replica| {
+            Request::List(body) => snapshots.serve_scan(id, move |replica| {
                 let page = KeysRequest::read(&body).ok().and_then(|request| replica.keys(&request).ok()?);
                 Response::Keys(page.map(KeysPage::into_body).unwrap_or_default().into())
             }),
@@ -77,6 +78,23 @@ impl Snapshots {
         }
     }
 
+    /// Detaches the snapshot from the live memtables, whose locks a thread with a low priority must not take, and
+    /// then reads it.
+    fn serve_scan(
+        self: Arc<Self>,
+        id: SnapshotId,
+        scan: impl FnOnce(&Replica) -> Response + Send + 'static,
+    ) -> Serving {
+        boxed(async move {
+            if let Some(LocalSnapshot { replica, detached, .. }) = self.get(id) {
+                let detach = || async move { drop(spawn_blocking(move || replica.store().detach_snapshot()).await) };
+                detached.get_or_init(detach).await;
+            }
+            self.serve_read(id, scan).await
+        })
+    }
+
+    /// A snapshot that is only read by key, as for the increment of a continuous backup, is not worth detaching.
     fn serve_read(
         self: Arc<Self>,
         id: SnapshotId,
@@ -84,12 +102,9 @@ impl Snapshots {
     ) -> Serving {
         boxed(async move {
             let Some(local) = self.get(id) else { return Response::Failed(Obstacle::Gone) };
-            // The reads have a low priority, so they must not take the locks of the live memtables.
-            let replica = local.replica.clone();
-            let detach = || async move { drop(spawn_blocking(move || replica.store().detach_snapshot()).await) };
-            local.detached.get_or_init(detach).await;
             let _place = self.reads.acquire().await;
-            let reading = self.replica.throttle.work(Task::Export, move || read(&local.replica));
+            let priority = if local.detached.initialized() { Priority::Low } else { Priority::Normal };
+            let reading = self.replica.throttle.work_at(priority, Task::Export, move || read(&local.replica));
             reading.await.unwrap_or(Response::Failed(Obstacle::Silent))
         })
     }

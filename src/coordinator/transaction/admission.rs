@@ -10,6 +10,7 @@
 
 use super::locks::Pass;
 use super::scope::{Scope, homes_of, lock_token};
+use crate::coordinator::request::waits::Waits;
 use crate::coordinator::{Caller, Coordinator};
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
@@ -58,7 +59,12 @@ impl Coordinator {
     ) -> Result<Pass<'_>, Failure> {
         match self.try_admit(operations.iter(), caller) {
             Some(pass) => Ok(pass),
-            None => Box::pin(self.wait_for_admission(operations.iter().collect())).await,
+            None => {
+                let since = Instant::now();
+                let admitted = Box::pin(self.wait_for_admission(operations.iter().collect())).await;
+                caller.note_waits(Waits::for_locks(since));
+                admitted
+            }
         }
     }
 

@@ -276,7 +276,12 @@ impl Executor {
             {
                 return Ok(group);
             }
-            match group.lock(keys, locking).await.inspect_err(|_| group.abort()) {
+            let asked_at = Instant::now();
+            let locked = group.lock(keys, locking).await.inspect_err(|_| group.abort());
+            if locking == Locking::Try {
+                group.lock_round = asked_at.elapsed();
+            }
+            match locked {
                 Err(NotLocked::Contended) => {}
                 locked => return locked.map(|()| group),
             }

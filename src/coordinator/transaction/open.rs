@@ -20,6 +20,7 @@ use crate::coordinator::holds::Hold;
 use crate::coordinator::ledger::Ticket;
 use crate::coordinator::pubsub::held::{Held, HeldMessage};
 use crate::coordinator::pubsub::{PubSub, Received};
+use crate::coordinator::request::waits::{WaitTally, Waits};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::census::Census;
 use crate::dynamo::interest::Changes;
@@ -39,7 +40,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU64};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::{Mutex, oneshot};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 /// The number of keys from which a script avoids a round trip for each: it borrows their copies, or guesses them.
 pub const MANY_KEYS: usize = 32;
@@ -71,6 +72,8 @@ pub struct Open {
     pub(super) ticket: Option<Arc<Ticket>>,
     /// The changes to report when the transaction ends.
     pub(in crate::coordinator) changes: parking_lot::Mutex<Changes>,
+    /// The waits of its operations. A script's thread has no access to the connection's own tally.
+    pub(super) waits: WaitTally,
     pub(super) state: Mutex<State>,
     failure: OnceLock<Failure>,
     /// The hold of a transaction that may flush or swap databases.
@@ -146,6 +149,7 @@ impl Open {
             ticket,
             messages: Default::default(),
             changes: Default::default(),
+            waits: WaitTally::default(),
             state: Mutex::new(state),
             failure: OnceLock::new(),
             hold: OnceLock::new(),
@@ -267,6 +271,14 @@ impl State {
     /// The group in which the transaction has its turn.
     pub(super) fn group(&mut self) -> Option<&mut RunningGroup> {
         if let State::Member(turn, _) = self { Some(turn.group()) } else { None }
+    }
+
+    /// Describes a wait for more keys that has just ended. In a cluster, it consists of round trips.
+    fn wait_for_keys(&mut self, since: Instant) -> Waits {
+        match self.group() {
+            Some(group) if !group.is_draft() => Waits::for_peers(since, *group.responder.lock()),
+            _ => Waits::for_locks(since),
+        }
     }
 
     /// This node's workspace, unless the transaction has ended.

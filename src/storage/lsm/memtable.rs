@@ -10,7 +10,7 @@
 //! - [`Memtable::remember`] caches a record read from the SSTables only if nothing near that key has changed since
 //!   [`Memtable::look`] returned its token.
 //! - A [snapshot](Memtable::snapshot) is copy-on-write. A write preserves only the entry that it replaces. The rest of
-//!   a shard's unflushed entries are copied by the next flush, or when the snapshot first reads the shard. The copies
+//!   a shard's unflushed entries are copied by the next flush, or when the snapshot first scans the shard. The copies
 //!   share their records with the memtable.
 //!
 //! # Ordering
@@ -424,8 +424,18 @@ impl MemtableSnapshot {
     }
 
     /// Returns a key's record or tombstone. `source` is the memtable from which the snapshot was taken.
-    pub(super) fn get(&self, source: &Memtable, key: &[u8]) -> Option<&KeyValue> {
-        self.entries_from(source, shard_of(head(key)), key).first().filter(|entry| entry.key() == key)
+    pub(super) fn get(&self, source: &Memtable, key: &[u8]) -> Option<KeyValue> {
+        let (head, shard) = (head(key), shard_of(head(key)));
+        if self.0[shard].sorted.get().is_none() {
+            // Copying the shard would make a few lookups cost as much as the whole memtable.
+            let mut buckets = source.shard(head).lock();
+            if let Unsorted::Originals(originals) = &*self.0[shard].unsorted.lock() {
+                let unchanged =
+                    || buckets.find(head, key).filter(|entry| entry.table != CLEAN).map(|entry| entry.keyed());
+                return originals.get(key).cloned().unwrap_or_else(unchanged);
+            }
+        }
+        self.entries_from(source, shard, key).first().filter(|entry| entry.key() == key).cloned()
     }
 
     /// Iterates over the entries in `from..to` (unbounded if `to` is `None`) in key order.

@@ -230,6 +230,13 @@ pub const RULES: &[Rule] = &[
         problem: "The last complete backup is more than 26 hours old.",
         remedy: "Check the log of the backup job, and run dynamis-server backup create.",
     },
+    Rule {
+        name: "DynamisBackupBehind",
+        severity: "warning",
+        conditions: &[Condition::Above("dynamis_backup_overdue_seconds", 300.0)],
+        problem: "The continuous backup is more than 5 minutes behind.",
+        remedy: "Check the log of backup create --follow. If you have stopped it for good, run DYN.BACKEDUP STOP.",
+    },
 ];
 
 #[cfg(test)]

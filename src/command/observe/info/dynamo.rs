@@ -3,7 +3,7 @@
 use super::metric::{counter, gauge};
 use super::section::{line, section};
 use crate::command::Server;
-use crate::command::dynamis::backup::{last_backup_age_s, origin};
+use crate::command::dynamis::backup::{backup_overdue_s, last_backup_age_s, origin};
 use crate::command::dynamis::regions;
 use crate::command::observe::{background, margins};
 use crate::config::StorageEngine;
@@ -198,6 +198,8 @@ section! {
         => counter("dynamis_exchange_bytes_total", "Bytes transferred by anti-entropy exchanges."),
     "last_backup_age_s": last_backup_age_s(server).map_or(-1, u64::cast_signed)
         => gauge("dynamis_last_backup_age_seconds", "Time since the last complete backup began; -1 if there is none.").signed(),
+    "backup_overdue_s": backup_overdue_s(server)
+        => gauge("dynamis_backup_overdue_seconds", "How long ago a continuous backup should have reported its next increment."),
     "background_budget": throttle.bytes_per_s
         => gauge("dynamis_background_budget_bytes_per_second",
             "Current rate limit shared by handoff, anti-entropy, rebuilding and garbage collection."),

@@ -106,12 +106,13 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         let count = (next..next + most).take_while(|number| *number == next || joins(*number)).count();
         self.isolation.end = next + count;
         let may_repeat = self.repeatable.is_some() || self.block(next).is_some();
+        // The wait for the locks counts toward the duration of the commands.
+        self.read_clock();
         let begun = self
             .isolation
             .begin(&self.server.coordinator, self.session, kind, (first..first + count, &self.requests), may_repeat)
             .await;
         self.pending[first..first + count].iter_mut().for_each(|one| one.refusal = begun.clone().err().map(Box::new));
-        self.timings.read();
         self.now_ms();
     }
 
@@ -188,7 +189,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             count += 1;
         }
         self.session.scope.databases = self.server.coordinator.databases();
-        self.timings.read();
+        self.read_clock();
         self.ready_replies =
             script::run_together(self.server, self.session, &self.requests[first..first + count]).await.into();
         // After a failed attempt, the handler runs all of these scripts one by one.

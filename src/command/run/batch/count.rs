@@ -124,7 +124,7 @@ mod tests {
 
     fn counted(pending: &[PendingReply], tracks: bool) -> Stats {
         let (stats, mut timings) = (Stats::new(table().entries.len()), Timings::start());
-        timings.read();
+        timings.read(Default::default());
         count(&stats, tracks, pending, 300, &timings);
         stats
     }

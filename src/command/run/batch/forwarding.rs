@@ -17,6 +17,7 @@ use crate::command::table::{self, Found, flag};
 use crate::command::{failure, script};
 use crate::coordinator::forwards::{Effects, Forwarded};
 use crate::coordinator::request::read_budget::ReadBudget;
+use crate::coordinator::request::waits::Waits;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::policy::Policy;
 use crate::dynamo::message::data_plane::RequestKind;
@@ -62,7 +63,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                 self.keep_for_retry(&segment);
                 break;
             }
-            self.timings.read();
+            self.read_clock();
             self.show(self.pending[first].found);
             let is_runnable = segment.totals.scripts == 0 || self.can_delegate_scripts(&segment).await;
             let scripts_started = (segment.totals.scripts > 0).then(Instant::now);
@@ -148,10 +149,12 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             false => Effects::None,
         };
         self.session.caller.flush_messages(&coordinator.pubsub, executor.peer()).await;
+        let since = Instant::now();
         let (id, forwarded, receipt) = coordinator
             .routing
             .forward(executor, self.encode(segment, shape), effects, (&segment.keys, self.session.stored()))
             .await;
+        self.session.caller.waits.add(Waits::for_peers(since, Some(executor.peer().tag())));
         let recorded = matches!(forwarded, Forwarded::Lost(..)).then_some(id);
         let mut verdict = match forwarded {
             Forwarded::Answered(body) => message::decode_response(&body),

@@ -59,6 +59,8 @@ pub struct PendingReply {
     pub child: bool,
     /// Whether it has been added to the statistics.
     pub counted: bool,
+    /// Whether it has started, and has yet to get its audit line.
+    pub awaits_audit: bool,
     /// For an EXEC that ran, the index of its first queued command in the batch, and the number of those commands.
     pub children: Option<(usize, usize)>,
     /// The redirect or error, if the cluster view does not run the request on this node.

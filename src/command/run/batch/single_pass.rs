@@ -8,7 +8,7 @@
 //! # Contract
 //! - Replies, statistics and records are the same as with the scheduler. `src/node/tests.rs` runs both.
 //! - The scheduler gets every batch that involves `WATCH`, an unfinished `MULTI`, a pause, a subscription, disabled
-//!   replies, a denial, a redirect or a command of several steps.
+//!   replies, a denial, a redirect, an audited command or a command of several steps.
 //! - A command that turns out to need a wait has had no effect. It stays in the batch, with all later ones.
 
 use super::admit::{permission_refusal, upgrade_refusal};
@@ -187,6 +187,7 @@ fn admit(
                 }
             }
             && !server.keyspace_events.concerns(entry)
+            && !server.audit.covers(entry)
             && permission_refusal(entry, arguments, session, false, &mut None).is_none()
             && upgrade_refusal(server, entry, arguments).is_none()
             && map
@@ -479,6 +480,7 @@ impl Pass<'_> {
     fn count(&mut self, waits: Waits) {
         let Pass { server, session, requests, entries, answers, lookups, started, .. } = self;
         let took = started.elapsed();
+        let waits = if session.is_script { waits } else { waits.and(session.caller.waits.take()) };
         if self.steers_throttle {
             server.coordinator.replica().throttle.observe(took);
         }

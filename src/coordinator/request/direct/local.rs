@@ -199,10 +199,7 @@ impl Uncommitted {
             drop(epoch);
             let begun = (!unsynced.is_empty()).then(Instant::now);
             unsynced.synced().await?;
-            return Ok(Waits {
-                fsync_us: begun.map_or(0, |begun| begun.elapsed().as_micros() as u64),
-                ..Waits::default()
-            });
+            return Ok(begun.map(Waits::for_fsync).unwrap_or_default());
         }
         assert!(epoch.is_some(), "a write enters its epoch before it is stored");
         let ((sender, committed), own) = (oneshot::channel(), coordinator.clone());

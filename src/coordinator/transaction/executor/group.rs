@@ -119,6 +119,10 @@ pub struct RunningGroup {
     /// Whether a key whose home nodes are not the acceptors was locked without an fsync. The acceptors fsync their
     /// locks with their votes.
     has_unsynced_witnesses: bool,
+    /// How long the first lock round took, if it did not queue for its keys.
+    pub lock_round: Duration,
+    /// The node whose grant or vote came last. The group's transactions share it for the slow log.
+    pub responder: Arc<Mutex<Option<NodeTag>>>,
 }
 
 impl RunningGroup {
@@ -179,7 +183,15 @@ impl RunningGroup {
             is_recovered: false,
             may_write: false,
             has_unsynced_witnesses: false,
+            lock_round: Duration::ZERO,
+            responder: Arc::default(),
         }))
+    }
+
+    fn note_response(&self, node: u16) {
+        if usize::from(node) != self.view.me {
+            *self.responder.lock() = Some(self.tag(node));
+        }
     }
 
     /// The group's identifier and acceptors.

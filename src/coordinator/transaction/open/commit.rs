@@ -3,7 +3,9 @@
 use super::{Alone, Commit, Open, State};
 use crate::coordinator::Coordinator;
 use crate::coordinator::barrier::Guard;
+use crate::coordinator::caller::CallerState;
 use crate::coordinator::request::op::lone_failure;
+use crate::coordinator::request::waits::Waits;
 use crate::coordinator::transaction::executor::group::{Replication, RunningGroup};
 use crate::dynamo::message::operation::Failure;
 use crate::dynamo::message::transaction::Record;
@@ -19,6 +21,7 @@ use crate::storage::error::StorageError;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use tokio::sync::oneshot;
+use tokio::time::Instant;
 
 impl Open {
     /// Locks the keys that the transaction has used optimistically. Returns whether it has read their current state. If
@@ -51,14 +54,15 @@ impl Open {
     /// If it writes, none of its undeclared keys may have expired without a lock. Its
     /// time must not have proved wrong, because it may have found live keys expired.
     pub(in crate::coordinator::transaction) async fn validate(&self, state: &mut State) {
-        let (State::Member(turn, written), None) = (state, self.failure()) else { return };
-        let group = turn.group();
+        let (State::Member(turn, written), None) = (&mut *state, self.failure()) else { return };
+        let (group, since) = (turn.group(), Instant::now());
         let is_valid = Box::pin(group.validate(self.kind.patience())).await
             && !self.uncertain_offset_ms.is_some_and(|offset_ms| group.is_time_corrected_since(offset_ms));
         let deadline_ms = self.undeclared_deadline_ms.load(Relaxed);
         if !is_valid || (deadline_ms < u64::MAX && !written.is_empty() && group.has_passed(deadline_ms)) {
             self.fail(Failure::Aborted);
         }
+        self.waits.add(state.wait_for_keys(since));
     }
 
     /// Adds the records of a forwarded transaction to its group. One that has written nothing can simply be repeated.
@@ -113,28 +117,36 @@ impl State {
     pub(in crate::coordinator::transaction) fn commit(
         &mut self,
         coordinator: &Arc<Coordinator>,
-        note: impl FnOnce(Receipt) + Send + 'static,
+        caller: Arc<CallerState>,
     ) -> Commit {
         if let State::Alone(Alone { workspace, unsynced, barrier_guard, needs_fsync, .. }) = self {
             let unsynced = std::mem::take(unsynced);
             return match workspace.take().filter(|(workspace, _)| !workspace.is_empty()) {
                 Some((workspace, epoch)) => {
-                    apply(coordinator, (workspace, *needs_fsync), (epoch, barrier_guard.take()), unsynced)
+                    apply(coordinator, (workspace, *needs_fsync), (epoch, barrier_guard.take()), unsynced, caller)
                 }
-                None => Box::pin(async move { Ok(unsynced.synced().await.map(|()| None)?) }),
+                None => Box::pin(async move {
+                    let since = (!unsynced.is_empty()).then(Instant::now);
+                    unsynced.synced().await?;
+                    caller.waits.add(since.map(Waits::for_fsync).unwrap_or_default());
+                    Ok(None)
+                }),
             };
         }
         let State::Member(mut turn, written) = std::mem::replace(self, State::Ended) else {
             return Box::pin(async { Ok(None) });
         };
         let w = prepare_commit(coordinator, turn.group(), &written);
+        let (responder, since) = (turn.group().responder.clone(), Instant::now());
         let committed = turn.keep(w);
         Box::pin(async move {
-            let missed = match committed.await.unwrap_or(Err(Failure::InDoubt))? {
+            let committed = committed.await;
+            caller.waits.add(Waits::for_peers(since, *responder.lock()));
+            let missed = match committed.unwrap_or(Err(Failure::InDoubt))? {
                 Replication::Applied(missed) => missed,
                 Replication::Logged(id) => {
                     if let Some(receipt) = Receipt::new(id, &written) {
-                        note(receipt);
+                        caller.acks.note_receipt(receipt);
                     }
                     return Ok(None);
                 }
@@ -167,6 +179,7 @@ fn apply(
     (workspace, needs_fsync): (Workspace, bool),
     guards: (EpochGuard, Option<Guard>),
     unsynced: UnsyncedReads,
+    caller: Arc<CallerState>,
 ) -> Commit {
     let (mut batch, sync) = (Batch::new(), needs_fsync || workspace.needs_fsync());
     let applied = workspace.apply(&coordinator.replica, &mut batch, coordinator.now_ms());
@@ -177,6 +190,7 @@ fn apply(
             own.view().nodes.iter().for_each(|node| own.replica.in_flight.miss(node.tag));
         }
         drop(guards);
+        caller.waits.add(Waits { fsync_us: result.as_ref().map_or(0, |done| done.fsync_us), ..Waits::default() });
         // The connection may have closed, but what it wrote remains in effect.
         let _ = report.send(applied.and(result.map(drop).map_err(|error| lone_failure(&error))));
     };

@@ -7,6 +7,7 @@ use crate::coordinator::interest::writes::BatchWrites;
 use crate::coordinator::request::large_write_limiter::{is_large, written_bytes};
 use crate::coordinator::request::placement::{global_policy, homes};
 use crate::coordinator::request::read_budget::{ReadBudget, set_allowances};
+use crate::coordinator::request::waits::Waits;
 use crate::coordinator::transaction::executor::group::RunningGroup;
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Owner;
@@ -35,7 +36,10 @@ impl Open {
         if self.must_stop() {
             return Err(Failure::Aborted);
         }
-        self.lock_undeclared(coordinator, state, operations).await.map_err(|failure| self.fail_with(failure))?;
+        let since = Instant::now();
+        let locked = self.lock_undeclared(coordinator, state, operations).await;
+        self.waits.add(state.wait_for_keys(since));
+        locked.map_err(|failure| self.fail_with(failure))?;
         self.check_room(coordinator, state, operations).map_err(|failure| self.fail_with(failure))
     }
 
@@ -180,7 +184,9 @@ impl Open {
             State::Member(turn, written) => {
                 let group = turn.group();
                 note_writes(group, operations, written);
+                let since = operations.iter().any(|operation| !group.is_hosted_here(&operation.key)).then(Instant::now);
                 let outcomes = group.run(coordinator, operations, read_budget, self.now_ms).await;
+                since.inspect(|since| self.waits.add(Waits::for_peers(*since, None)));
                 // Unlike a type error, these failures must prevent the rest of the transaction from committing.
                 let failure = outcomes.iter().find_map(|outcome| match outcome {
                     Outcome::Failed(failure @ (Failure::Aborted | Failure::ClockSpent | Failure::Storage(_))) => {

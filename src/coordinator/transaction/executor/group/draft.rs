@@ -273,7 +273,10 @@ impl RunningGroup {
         loop {
             let poll_at = Instant::now() + RETRY_PAUSE + peers.round_trip();
             let effects = match calls.next_before(poll_at).await {
-                Some((node, response)) => machine.step(Event::Voted(node, self.vote_in(draft, response))),
+                Some((node, response)) => {
+                    self.note_response(node);
+                    machine.step(Event::Voted(node, self.vote_in(draft, response)))
+                }
                 None if Instant::now() >= calls.deadline => machine.step(Event::Interrupted),
                 None => {
                     sleep_until(poll_at).await;

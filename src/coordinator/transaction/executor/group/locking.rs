@@ -175,6 +175,7 @@ impl RunningGroup {
                 round.waited(|node| first_homes.contact(view, node) == Contact::Skipped);
                 continue;
             };
+            self.note_response(from);
             if let Response::Copies(copies) | Response::CopiesAndObjects(copies, _) = &response {
                 self.full.extend((!copies.is_writable).then_some(from));
                 // Another node should take the place of one that is full or about to stop, even if it is distant.
