@@ -4,7 +4,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer } from "node:http";
+import { createServer, request as forward } from "node:http";
 import { after, afterEach, before, test } from "node:test";
 import { Stage, until } from "./stage.mjs";
 
@@ -43,6 +43,21 @@ async function look(name) {
   await page.setViewportSize({ width: 390, height: 720 });
   assert.equal(await page.evaluate("document.documentElement.scrollWidth"), 390, `${name} is wider than a phone`);
   await page.setViewportSize({ width: 1280, height: 720 });
+}
+
+/** Reads and writes through the console at another address. */
+async function resolveAt(url, client) {
+  for (const value of ["one", "two"]) await client.call("DYN.SET", "remote", value);
+  // The certificate is self-signed.
+  const other = await stage.browser.newPage({ ignoreHTTPSErrors: true });
+  try {
+    await other.goto(`${url}#keys?key=remote`);
+    await press("Keep only this", other.locator(".siblings > *", { hasText: "two" }));
+    await other.locator(".done").waitFor();
+    assert.deepEqual((await client.call("DYN.GET", "remote"))[1], ["two"]);
+  } finally {
+    await other.close();
+  }
 }
 
 async function logIn(user, password) {
@@ -101,6 +116,23 @@ test("two dead nodes of three do not look like one", async () => {
   await look("ring-without-majority");
   for (const node of nodes.slice(1)) node.start();
   await see("#health", "All is well.");
+  await stage.stable();
+});
+
+test("each database is judged by its own policy, and the end of an outage is announced", async () => {
+  await redis.call("DYN.DATABASE", 5, "R", 3);
+  await nodes[2].kill();
+  await see("#health .critical", "100% of the keys of database 5 lack the replicas that their policy needs.");
+  assert.doesNotMatch(await page.textContent("#health"), /still served/);
+  await redis.select(5);
+  await assert.rejects(redis.get("key"));
+  await redis.select(0);
+  await see("#health", "requests at");
+  await open("work");
+  await see("main", `The entries of ${nodes[2].address} are missing.`);
+  nodes[2].start();
+  await see("#health .health.good", /All is well\..*The outage is over\./);
+  await redis.call("DYN.DATABASE", 5, "R", 2);
   await stage.stable();
 });
 
@@ -171,11 +203,48 @@ test("siblings appear side by side, and a merge spares one that was written mean
   await page.getByLabel("Merged value").fill("apples,pears");
   await press("Write merged value");
   await see(".siblings", "plums");
+  await see(".done", "The key had changed since you opened it");
   assert.deepEqual((await siblings("cart:7")).map(String).sort(), ["apples,pears", "plums"]);
   await press("Keep only this", page.locator(".siblings > *", { hasText: "apples,pears" }));
   await page.locator(".siblings").waitFor({ state: "detached" });
   assert.deepEqual((await siblings("cart:7")).map(String), ["apples,pears"]);
   assert.ok((await redis.ttl("cart:7")) > 0);
+});
+
+test("the sibling that is kept keeps its own deadline", async () => {
+  for (const [kept, isLasting] of [["forever", true], ["temporary", false]]) {
+    await redis.call("DYN.SET", kept, "forever", "W", 3);
+    await redis.call("DYN.SET", kept, "temporary", "EX", 1000, "W", 3);
+    await redis.call("DYN.SET", kept, "later", "EX", 90_000, "W", 3);
+    await openKey(kept);
+    await see(`${KEY} h2`, kept);
+    await see(".siblings", /does not expire.*forever.*expires in 17\smin.*temporary.*expires in 25\sh.*later/);
+    await press("Keep only this", page.locator(".siblings > *", { hasText: kept }));
+    await see(".done", /Replaced 3\ssiblings with one value\.$/);
+    const left = await redis.ttl(kept);
+    assert.ok(isLasting ? left === -1 : left > 0 && left <= 1000, `${kept} has ${left} seconds left`);
+  }
+});
+
+test("a search for siblings leads to the field, even in a large hash", async () => {
+  await redis.hset("wide", Object.fromEntries(range(2000).map((n) => [`field-${n}`, "v"])));
+  for (const field of ["field-7", "field-1999"]) await redis.call("DYN.SET", "wide", "FIELD", field, `rival of ${field}`, "W", 3);
+  await open("keys?match=wide&siblings=1");
+  await page.getByRole("link", { name: "field-1999" }).click();
+  await press("Keep only this", page.locator(".siblings > *", { hasText: "rival of field-1999" }));
+  await see(".done", "Replaced 2 siblings");
+  assert.deepEqual((await siblings("wide", "FIELD", "field-1999")).map(String), ["rival of field-1999"]);
+});
+
+test("a binary name can be searched for as it is shown", async () => {
+  await redis.set(Buffer.from("bin[\xfe\x00]\\:1", "latin1"), "1");
+  await open("keys?match=bin*");
+  const shown = await page.locator(".found code", { hasText: "bin[" }).textContent();
+  for (const pattern of [shown, `${shown.slice(0, -2)}*`]) {
+    await open(`keys?${new URLSearchParams({ match: pattern })}`);
+    await page.waitForFunction((value) => globalThis.document.querySelector("main input").value === value, pattern);
+    await see(".found", shown);
+  }
 });
 
 test("the keys with siblings are listed, and each opens in the key view", async () => {
@@ -305,6 +374,24 @@ test("another site cannot run a command through the browser", async () => {
   assert.deepEqual([outcomes, await redis.exists("forged")], [2, 0]);
 });
 
+test("the console works under a path of a reverse proxy", async () => {
+  const proxy = createServer((request, response) => {
+    if (!request.url.startsWith("/tools/dynamis/")) return response.writeHead(404).end();
+    const { method, headers } = request;
+    const relay = (answer) => answer.pipe(response.writeHead(answer.statusCode, answer.headers));
+    const url = nodes[0].url + request.url.slice("/tools/dynamis/".length);
+    return request.pipe(forward(url, { method, headers }, relay).on("error", () => response.destroy()));
+  }).listen(0, "127.0.0.1");
+  await once(proxy, "listening");
+  await resolveAt(`http://127.0.0.1:${proxy.address().port}/tools/dynamis/`, redis).finally(() => proxy.close());
+});
+
+test("the console works over TLS", async () => {
+  const node = await stage.addWithTls();
+  await until("the node serves", () => node.client.set("probe", "1"));
+  await resolveAt(node.url.replace("http:", "https:"), node.client);
+});
+
 test("regions show their round trips and their lag", async () => {
   await redis.call("DYN.REGIONS", "west", "east", "north");
   await open("nodes");
@@ -328,6 +415,14 @@ test("a read-only user sees siblings but cannot resolve them", async () => {
   await see(`${KEY} .error`, "NOPERM this user has no permissions to run the 'dyn.set' command");
   await look("refused");
   assert.equal((await siblings("guarded")).length, 2);
+});
+
+test("logging out hides the data", async () => {
+  await press("Log out");
+  await see("#health", "Log in to see the cluster.");
+  assert.doesNotMatch(await page.textContent("main"), /Sibling 1/);
+  await logIn("reader", "secret");
+  await see(KEY, "Sibling 1");
 });
 
 test("the page says when its own node is gone", async () => {

@@ -1,6 +1,6 @@
 // Real nodes and a real browser for the console's tests. COMPAT_BINARY names the server.
 
-import { spawn } from "node:child_process";
+import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
 import { existsSync, mkdtempSync, openSync, readFileSync, rmSync } from "node:fs";
 import { createServer } from "node:net";
@@ -28,23 +28,38 @@ async function freePort() {
 }
 
 export class Stage {
-  nodes = [];
+nodes = [];
+  /** The nodes that are clusters of their own. */
+  loners = [];
   folder = mkdtempSync(join(tmpdir(), "dynamis-console-"));
 
   constructor() {
     process.on("exit", () => {
-      this.nodes.forEach((node) => node.process?.kill("SIGKILL"));
+      [...this.nodes, ...this.loners].forEach((node) => node.process?.kill("SIGKILL"));
       rmSync(this.folder, { recursive: true, force: true, maxRetries: 5 });
     });
     process.on("SIGTERM", () => process.exit(1));
   }
 
   /** Starts one more node, which founds the cluster or joins it. */
-  async add(...flags) {
+  add(...flags) {
+    return this.addTo(this.nodes, flags);
+  }
+
+  /** Starts a single node that also accepts TLS. */
+  async addWithTls() {
+    const [certificate, key] = ["pem", "key"].map((ending) => join(this.folder, `node.${ending}`));
+    const request = "req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=node -addext subjectAltName=IP:127.0.0.1";
+    execFileSync("openssl", [...request.split(" "), "-keyout", key, "-out", certificate], { stdio: "ignore" });
+    const files = [`--tls-cert-file=${certificate}`, `--tls-key-file=${key}`, `--tls-ca-cert-file=${certificate}`];
+    return this.addTo(this.loners, [`--tls-port=${await freePort()}`, "--cluster-view-tls-port=0", "--tls-auth-clients=no", ...files]);
+  }
+
+  async addTo(nodes, flags) {
     const [port, bus, admin] = [await freePort(), await freePort(), await freePort()];
     const dir = join(this.folder, String(port));
     const own = { port, "cluster-port": bus, "admin-port": admin, "cluster-view-port": 0, dir };
-    const seeds = this.nodes.length > 0 ? [`--seeds=127.0.0.1:${this.nodes[0].bus}`] : [];
+    const seeds = nodes.length > 0 ? [`--seeds=127.0.0.1:${nodes[0].bus}`] : [];
     const all = [...Object.entries(own).map(([name, value]) => `--${name}=${value}`), ...seeds];
     const node = {
       flags,
@@ -59,7 +74,7 @@ export class Stage {
       },
       kill: () => node.process.kill("SIGKILL") && once(node.process, "exit"),
     };
-    this.nodes.push(node);
+    nodes.push(node);
     node.start();
     return node;
   }
@@ -93,9 +108,10 @@ export class Stage {
   /** Stops everything, and fails if a node has logged a panic. */
   async close() {
     await this.browser?.close();
-    this.nodes.forEach((node) => node.client.disconnect());
-    await Promise.all(this.nodes.map((node) => node.kill()));
-    const panics = this.nodes.flatMap((node) => readFileSync(node.log, "utf8").match(/^.*panicked.*/gm) ?? []);
+    const nodes = [...this.nodes, ...this.loners];
+    nodes.forEach((node) => node.client.disconnect());
+    await Promise.all(nodes.map((node) => node.kill()));
+    const panics = nodes.flatMap((node) => readFileSync(node.log, "utf8").match(/^.*panicked.*/gm) ?? []);
     if (panics.length > 0) throw new Error(`a node panicked: ${panics[0]}`);
   }
 }

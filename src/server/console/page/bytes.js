@@ -47,6 +47,19 @@ export function unescaped(text) {
 }
 
 /**
+ * Converts a search into a glob pattern. A search with a \xNN escape spells a name as it is shown, so only its `*` and `?`
+ * are wildcards.
+ * @param {string} search
+ */
+export function globOf(search) {
+  if (!/\\x[0-9a-f]{2}/i.test(search)) return toBytes(search);
+  const parts = search.split(/([*?])/).map((part, index) => {
+    return index % 2 === 1 ? [...toBytes(part)] : [...unescaped(part)].flatMap((byte) => [0x5c, byte]);
+  });
+  return Uint8Array.from(parts.flat());
+}
+
+/**
  * Returns printable bytes as they are, and any others with escapes.
  * @param {Uint8Array} bytes
  */

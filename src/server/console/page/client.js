@@ -26,6 +26,10 @@ export async function logIn(login) {
   current = login;
 }
 
+export function logOut() {
+  current = null;
+}
+
 /**
  * Runs commands and returns their replies, which may include a ReplyError.
  * @param {Command[]} commands

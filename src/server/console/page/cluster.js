@@ -16,7 +16,8 @@ import { asText } from "./resp.js";
  *   "disk-used-bytes": number, "disk-free-bytes": number | null, "memory-bytes": number, "memory-limit-bytes": number,
  *   "disk-writable": number, rebuilding: number, "last-backup-age-s": number | null,
  *   "hinted-bytes": Record<string, number>, tasks: Task[], regions?: Region[], alerts: Alert[],
- *   "cluster-name"?: string, "down-since"?: Record<string, number>}} Status
+ *   "cluster-name"?: string, "down-since"?: Record<string, number>, "unserved-partitions"?: number[],
+ *   "outage-events"?: number}} Status
  *
  * @typedef {{id: string, address: string, partitions: number, "partitions-done": number, "bytes-done": number,
  *   "bytes-per-s": number, "seconds-left": number, "partitions-to-hand-over": number, trouble: string}} Progress
@@ -49,6 +50,8 @@ import { asText } from "./resp.js";
  * @property {Ring} ring
  * @property {string} ringKey It changes whenever the ring does.
  * @property {number} readAt In Unix seconds.
+ * @property {number} outageEvents How often requests have lacked their replicas, on all nodes together.
+ * @property {number} calmSince When this page last saw a node down or that count change, in Unix seconds.
  */
 
 const collator = new Intl.Collator("en", { numeric: true });
@@ -82,7 +85,10 @@ export async function readCluster(previous) {
     };
     return { ...node, state: stateOf(node) };
   });
-  return { nodes, change, ring, ringKey, readAt: Date.now() / 1000 };
+  const readAt = Date.now() / 1000;
+  const outageEvents = nodes.reduce((sum, node) => sum + (node.status?.["outage-events"] ?? 0), 0);
+  const isCalm = previous?.outageEvents === outageEvents && nodes.every((node) => node.isReachable && node.status);
+  return { nodes, change, ring, ringKey, readAt, outageEvents, calmSince: isCalm ? previous.calmSince : readAt };
 }
 
 /**

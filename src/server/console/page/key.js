@@ -8,7 +8,7 @@ import { replicas } from "./replicas.js";
 import { TYPES, valueOf } from "./value.js";
 
 /**
- * @typedef {{database: number, name: Uint8Array}} Key
+ * @typedef {{database: number, name: Uint8Array, field?: Uint8Array}} Key
  * @typedef {Key & {type: string, length: number, reload: (message?: string) => void}} OpenKey
  */
 

@@ -1,6 +1,6 @@
 // The keys view: a search by pattern or for siblings, beside the key that is open.
 
-import { abridged, escaped, unescaped } from "./bytes.js";
+import { abridged, escaped, globOf, unescaped } from "./bytes.js";
 import { run } from "./client.js";
 import { card, html, note } from "./dom.js";
 import { counted } from "./format.js";
@@ -16,6 +16,9 @@ const SCANS_PER_PAGE_MAX = 20;
 
 /** A search for siblings reads every key that it examines, so each call examines fewer. */
 const SIBLINGS_COUNT_MAX = 500;
+
+/** A key in the results has a link to each of its first fields with siblings. */
+const FIELD_LINKS_MAX = 5;
 
 /** @typedef {{database: number, pattern: string, onlySiblings: boolean}} Search */
 
@@ -36,7 +39,11 @@ export function showKeys(view, route) {
     view.replaceChildren(shown.element);
     if (hadFocus) view.querySelector("input")?.focus();
   }
-  const key = name === null ? card("No key is open", note("Select a key to see its value and what each replica holds.")) : keyCard({ database, name: unescaped(name) });
+  const field = route.get("field");
+  const key =
+    name === null
+      ? card("No key is open", note("Select a key to see its value and what each replica holds."))
+      : keyCard({ database, name: unescaped(name), field: field === null ? undefined : unescaped(field) });
   shown.element.lastChild?.replaceWith(key);
   if (name !== null) key.querySelector("h2")?.focus();
 }
@@ -45,11 +52,13 @@ export function showKeys(view, route) {
  * The address of a search, and of a key that is open beside it.
  * @param {Search} search
  * @param {string} [key]
+ * @param {Uint8Array} [field]
  */
-function addressOf({ database, pattern, onlySiblings }, key) {
+function addressOf({ database, pattern, onlySiblings }, key, field) {
   const route = new URLSearchParams({ db: String(database), match: pattern });
   if (onlySiblings) route.set("siblings", "1");
   if (key !== undefined) route.set("key", key);
+  if (field !== undefined) route.set("field", escaped(field));
   return `#keys?${route}`;
 }
 
@@ -84,16 +93,17 @@ function searchCard(search) {
  */
 async function findKeys(search, cursor) {
   const { database, pattern, onlySiblings } = search;
-  /** @type {Map<string, {name: Uint8Array, fields: number, siblings: number}>} */
+  /** @type {Map<string, {name: Uint8Array, fields: Uint8Array[], siblings: number}>} */
   const keys = new Map();
   for (let scans = 0; scans < SCANS_PER_PAGE_MAX && keys.size < PAGE_KEYS; scans++) {
     // The fewer keys match, the further each call looks.
     const count = Math.min(onlySiblings ? SIBLINGS_COUNT_MAX : 5000, Math.ceil((PAGE_KEYS * 2 ** scans) / (keys.size + 1)));
-    const command = [onlySiblings ? "DYN.SIBLINGS" : "SCAN", cursor, "MATCH", pattern, "COUNT", Math.max(PAGE_KEYS, count)];
+    const command = [onlySiblings ? "DYN.SIBLINGS" : "SCAN", cursor, "MATCH", globOf(pattern), "COUNT", Math.max(PAGE_KEYS, count)];
     const [[next, found]] = await run([command], database);
     for (const result of found) {
       const [name, field, siblings] = onlySiblings ? result : [result, null, 0];
-      const fields = (keys.get(escaped(name))?.fields ?? 0) + (field === null ? 0 : 1);
+      const fields = keys.get(escaped(name))?.fields ?? [];
+      if (field !== null) fields.push(field);
       keys.set(escaped(name), { name, fields, siblings });
     }
     cursor = asText(next);
@@ -101,9 +111,12 @@ async function findKeys(search, cursor) {
   }
   const items = [...keys].sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
   const links = items.map(([key, { name, fields, siblings }]) => {
-    const amount = fields > 0 ? `siblings in ${counted(fields, "field")}` : counted(siblings, "sibling");
+    const amount = fields.length > 0 ? `siblings in ${counted(fields.length, "field")}` : counted(siblings, "sibling");
     const detail = onlySiblings && html("span", { class: "note" }, ` ${amount}`);
-    return html("li", {}, html("a", { href: addressOf(search, key) }, html("code", {}, abridged(name)), detail));
+    const fieldLinks = fields.slice(0, FIELD_LINKS_MAX).map((field) => {
+      return html("a", { class: "field", href: addressOf(search, key, field) }, html("code", {}, abridged(field)));
+    });
+    return html("li", {}, html("a", { href: addressOf(search, key, fields[0]) }, html("code", {}, abridged(name)), detail), fieldLinks);
   });
   const nothing = cursor === "0" ? "No matching keys were found." : "No key has matched so far. Next searches further.";
   const content = links.length > 0 ? html("ul", { class: "found", "aria-label": "Keys" }, links) : note(nothing);

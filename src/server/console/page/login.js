@@ -1,9 +1,9 @@
-// The login form.
+// Logging in and out.
 
-import { logIn } from "./client.js";
+import { logIn, logOut } from "./client.js";
 import { byId, messageOf } from "./dom.js";
 
-const [form, toggle, error] = ["login", "user", "login-error"].map(byId);
+const [form, toggle, error, leave] = ["login", "user", "login-error", "log-out"].map(byId);
 const [user, password] = /** @type {HTMLInputElement[]} */ (["login-user", "login-password"].map(byId));
 
 /** @param {boolean} isOpen */
@@ -14,8 +14,14 @@ export function showLogin(isOpen) {
   (isOpen ? user : toggle).focus();
 }
 
-/** @param {() => void} onLogin */
-export function setUpLogin(onLogin) {
+/** @param {() => void} onChange It is called whenever the user has changed. */
+export function setUpLogin(onChange) {
+  leave.addEventListener("click", () => {
+    logOut();
+    [leave.hidden, toggle.textContent] = [true, "Log in"];
+    toggle.focus();
+    onChange();
+  });
   toggle.addEventListener("click", () => showLogin(Boolean(form.hidden)));
   form.addEventListener("submit", async (event) => {
     event.preventDefault();
@@ -26,7 +32,8 @@ export function setUpLogin(onLogin) {
       return;
     }
     [error.hidden, password.value, toggle.textContent] = [true, "", `User: ${user.value}`];
+    leave.hidden = false;
     showLogin(false);
-    onLogin();
+    onChange();
   });
 }

@@ -42,7 +42,7 @@ export const TYPES = {
  * @returns {Promise<Node>}
  */
 export async function valueOf(key) {
-  if (TYPES[key.type].read) return paged("0", (cursor) => collectionPage(key, cursor));
+  if (TYPES[key.type].read) return html("div", {}, await openField(key), paged("0", (cursor) => collectionPage(key, cursor)));
   if (key.length > WHOLE_BYTES_MAX && key.type === "ReJSON-RL") {
     return note(`This document is larger than ${size(WHOLE_BYTES_MAX)}. Read it with JSON.GET. If it has siblings, merge them with DYN.GET and DYN.SET.`);
   }
@@ -50,8 +50,19 @@ export async function valueOf(key) {
     const limit = note(`This string is larger than ${size(WHOLE_BYTES_MAX)}. If it has siblings, merge them with DYN.GET and DYN.SET.`);
     return html("div", {}, paged(0, (start) => stringPage(key, start)), limit);
   }
-  const [[context, values]] = await run([["DYN.GET", key.name]], key.database);
-  return values.length > 1 ? resolver(key, null, context, values) : bytesOf(values[0] ?? new Uint8Array());
+  const options = key.type === "string" ? ["DEADLINES"] : [];
+  const [[context, values, deadlines]] = await run([["DYN.GET", key.name, ...options]], key.database);
+  return values.length > 1 ? resolver(key, null, { context, values, deadlines }) : bytesOf(values[0] ?? new Uint8Array());
+}
+
+/**
+ * Shows the siblings of the field or member that the address names, which may be on any page of a large collection.
+ * @param {OpenKey} key
+ */
+async function openField(key) {
+  if (!key.field || !TYPES[key.type].hasSiblings) return null;
+  const [[context, values]] = await run([["DYN.GET", key.name, "FIELD", key.field]], key.database);
+  return values.length > 1 ? resolver(key, key.field, { context, values: values.map(toBytes) }) : null;
 }
 
 /**
@@ -88,7 +99,7 @@ async function collectionPage(key, cursor, count = PAGE_ROWS) {
       const siblings = values.length > 1 && [
         badge("warning", counted(values.length, "sibling")),
         " ",
-        button("Resolve", () => open(resolver(key, names[index], context, values.map(toBytes)))),
+        button("Resolve", () => open(resolver(key, names[index], { context, values: values.map(toBytes) }))),
       ];
       return [...row.map((value) => cell(toBytes(value), open)), ...expiries.slice(index, index + 1), siblings];
     });

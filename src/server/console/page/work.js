@@ -3,14 +3,15 @@
 import { abridged } from "./bytes.js";
 import { run } from "./client.js";
 import { badge, card, failure, html, note, table } from "./dom.js";
-import { count, duration, latency, size, timeOfDay } from "./format.js";
+import { count, duration, latency, size, some, timeOfDay } from "./format.js";
 import { asText } from "./resp.js";
 
 /** @typedef {import("./cluster.js").Cluster} Cluster */
 /** @typedef {import("./cluster.js").Task} Task */
 /**
  * @typedef {{"unix-time": number, "took-us": number, command: Uint8Array[], client: Uint8Array, "turn-us": number,
- *   "storage-us": number, "fsync-us": number, "peers-us": number, "slowest-replica": Uint8Array | null}} SlowEntry
+ *   "lock-us"?: number, "storage-us": number, "fsync-us": number, "peers-us": number,
+ *   "slowest-replica": Uint8Array | null}} SlowEntry
  */
 
 const SLOW_ENTRIES_MAX = 50;
@@ -78,7 +79,10 @@ async function slowLog({ nodes }) {
   /** @type {{address: Uint8Array, entries?: SlowEntry[]}[][]} */
   const [logs] = await run([["DYN.SLOWLOG", Math.max(5, Math.ceil(SLOW_ENTRIES_MAX / nodes.length)), "CLUSTER"]]);
   const all = logs.flatMap((log) => (log.entries ?? []).map((entry) => ({ address: asText(log.address), entry })));
-  if (all.length === 0) return note("No command has taken longer than slowlog-log-slower-than.");
+  const silent = logs.filter((log) => !log.entries).map((log) => asText(log.address));
+  const missing = silent.length > 0 && html("p", {}, badge("warning", "incomplete"), ` The entries of ${some(silent)} are missing.`);
+  const scope = missing ? " on the other nodes" : "";
+  if (all.length === 0) return html("div", {}, missing, note(`No command has taken longer than slowlog-log-slower-than${scope}.`));
   all.sort((a, b) => b.entry["unix-time"] - a.entry["unix-time"]);
   const rows = all.slice(0, SLOW_ENTRIES_MAX).map(({ address, entry }) => [
     when(entry["unix-time"]),
@@ -88,7 +92,7 @@ async function slowLog({ nodes }) {
     asText(entry.client),
     html("code", {}, entry.command.slice(0, 6).map((argument) => abridged(argument)).join(" "), entry.command.length > 6 && " …"),
   ]);
-  return table("Slow commands", ["Time", "Node", "Took", "Mostly waited for", "Client", "Command"], rows);
+  return html("div", {}, missing, table("Slow commands", ["Time", "Node", "Took", "Mostly waited for", "Client", "Command"], rows));
 }
 
 /** @param {number} unixSeconds */
@@ -102,6 +106,7 @@ function longestPhase(entry) {
   /** @type {[string, number][]} */
   const phases = [
     ["its turn", entry["turn-us"]],
+    ["locks", entry["lock-us"] ?? 0],
     ["storage", entry["storage-us"]],
     ["fsync", entry["fsync-us"]],
     [asText(entry["slowest-replica"]) ?? "other nodes", entry["peers-us"]],
