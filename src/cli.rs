@@ -6,6 +6,7 @@
 //! | module | job |
 //! |---|---|
 //! | `connection`, `clock`, `cluster`, `pace` | one connection; a server's time; failover among nodes; the rate limit |
+//! | `feed` | asks a node which keys have changed |
 //! | `evictions` | notices that a cache drops keys during a load |
 //! | `progress`, `arguments`, `selection`, `skipped` | what the operator sees and types |
 //! | `loader` | writes keys so that retries and crashes neither lose nor double them |
@@ -23,6 +24,7 @@ mod connection;
 mod clock;
 mod pace;
 mod cluster;
+mod feed;
 mod evictions;
 mod progress;
 mod selection;
@@ -114,7 +116,9 @@ fn exit_on_signals_as_init() -> std::io::Result<()> {
 fn dispatch(matches: &ArgMatches) -> Result<Summary, String> {
     match matches.subcommand() {
         Some(("backup", matches)) => match matches.subcommand() {
+            Some(("create", options)) if options.contains_id("follow") => backup::follow::run(options),
             Some(("create", options)) => backup::create::run(options),
+            Some(("changes", options)) => backup::changes::run(options),
             Some(("list", options)) => backup::list::run(options),
             Some(("verify", options)) => backup::verify::run(options),
             Some(("prune", options)) => backup::prune::run(options),

@@ -8,6 +8,7 @@ use crate::config::load;
 use crate::config::modules::BLOOM_SETTINGS;
 use crate::config::value::memory;
 use crate::runtime::tls::{self, client::Verified};
+use chrono::DateTime;
 use clap::{Arg, ArgAction, ArgMatches, Command, value_parser};
 use percent_encoding::percent_decode_str;
 use std::ffi::OsString;
@@ -76,6 +77,26 @@ fn loading() -> Vec<Arg> {
     ]
 }
 
+/// The options that say which backups are kept.
+fn keeping() -> Vec<Arg> {
+    vec![
+        option(
+            "keep",
+            "N",
+            "How many backups to keep; with --keep-for, how many daily ones before that period [default: 30]",
+        )
+        .value_parser(value_parser!(u32).range(1..)),
+        option("keep-for", "DURATION", "The period of which every backup and increment is kept, such as 12h or 3d")
+            .value_parser(humantime::parse_duration),
+    ]
+}
+
+/// Parses the value of `--at` into Unix milliseconds. A local time would depend on the machine, and can occur twice.
+fn moment(text: &str) -> Result<u64, &'static str> {
+    let time = DateTime::parse_from_rfc3339(text).ok().and_then(|time| u64::try_from(time.timestamp_millis()).ok());
+    time.ok_or("write the date, the time with seconds, and the time zone, such as 2027-01-08T14:30:00Z or 2027-01-08T15:30:00+01:00")
+}
+
 /// All subcommands.
 pub fn command() -> Command {
     let in_repository = |name, about| {
@@ -95,22 +116,41 @@ pub fn command() -> Command {
                     "If the storage is full, DELETE old backups if that makes enough room, but keep at least N",
                 )
                 .value_parser(value_parser!(u32).range(1..)),
-            ),
+            )
+            .arg(
+                option("follow", "SECONDS", "Keep running, and save the changes at this interval")
+                    .value_parser(value_parser!(u32).range(1..=86_400))
+                    .conflicts_with("keep-if-full"),
+            )
+            .args(keeping().into_iter().map(|option| option.requires("follow")))
+            .mut_arg("keep-for", |period| period.default_value("7d")),
         in_repository("list", "List the backups"),
+        in_repository("changes", "Print each changed key as a line of JSON")
+            .arg(option("after", "ID", "The id of the last line that was consumed [default: start with all keys]"))
+            .arg(flag("follow", "Keep running, and print further changes as they are saved"))
+            .args(selecting()),
         in_repository("verify", "Read and check every file")
             .arg(option("id", "ID", "Only this backup"))
             .arg(flag("newest", "Only the newest backup").conflicts_with("id")),
-        in_repository("prune", "Delete old backups").arg(
-            option("keep", "N", "How many of the newest backups to keep")
-                .value_parser(value_parser!(u32).range(1..))
-                .required(true),
-        ),
+        in_repository("prune", "Delete old backups")
+            .args(keeping())
+            .mut_arg("keep", |count| count.required_unless_present("keep-for")),
     ]);
     let restore = in_repository("restore", "Load a backup into a running cluster")
         .args(connecting("to", "600"))
         .args(selecting())
         .args(loading())
-        .arg(option("id", "ID", "This backup instead of the newest"))
+        .arg(option("id", "ID", "This backup or increment instead of the newest"))
+        .arg(
+            option("at", "TIME", "The last state that was saved until this time, such as 2027-01-08T14:30:00Z")
+                .value_parser(moment)
+                .conflicts_with("id"),
+        )
+        .arg(
+            flag("mirror", "Overwrite the selected keys that differ, and DELETE those that the backup lacks")
+                .conflicts_with("keep-existing"),
+        )
+        .arg(flag("dry-run", "Only list the keys that differ from the backup"))
         .arg(flag("settings", "Overwrite the database policies and the users"))
         .arg(option("skip", "KIND", "What to leave out").value_parser(["siblings"]));
     let skip = option("skip", "KINDS", "What to leave out, separated by commas")

@@ -29,4 +29,9 @@ impl Clock {
     pub fn now_ms(self) -> u64 {
         self.read_ms + self.read_at.elapsed().as_millis() as u64
     }
+
+    /// Like [`Clock::now_ms`], but both the reading and the time since then are rounded up.
+    pub fn upper_bound_ms(self) -> u64 {
+        self.now_ms() + 2
+    }
 }

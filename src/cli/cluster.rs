@@ -136,7 +136,7 @@ impl Cluster {
         let mut cluster = Cluster::of(endpoints, Duration::ZERO, Arc::new(pace), Arc::default());
         cluster.connection(0)?;
         cluster.timeout = timeout;
-        cluster.clock = Clock::of(&cluster.call(0, &["INFO", "server"])?.info_fields());
+        cluster.read_clock()?;
         cluster.poll()?;
         Ok(cluster)
     }
@@ -167,6 +167,12 @@ impl Cluster {
             clock: self.clock,
             ..Cluster::of(endpoints, self.timeout, self.pace.clone(), self.id.clone())
         }
+    }
+
+    /// Sets [`Cluster::clock`] by the current node.
+    pub fn read_clock(&mut self) -> Result<(), String> {
+        self.clock = Clock::of(&self.call(self.selected(), &["INFO", "server"])?.info_fields());
+        Ok(())
     }
 
     /// The user name for logging in.
@@ -364,22 +370,24 @@ impl Cluster {
             }
         };
         self.set_snapshot(Some(Arc::new(Snapshot { id, coverage, loss: OnceLock::new() })));
-        // An open connection keeps the snapshot alive.
-        self.connection(0).map(|_| Ok(()))
+        Ok(Ok(()))
     }
 
     /// Releases the snapshot, if there is one. An error says why some reads have used the live data instead.
     pub fn release_snapshot(&mut self) -> Result<(), String> {
         let Some(snapshot) = self.set_snapshot(None) else { return Ok(()) };
         // A failure is harmless, because the snapshot also expires.
-        let mut impatient = Cluster { timeout: Duration::ZERO, ..self.duplicate(self.current) };
-        drop(impatient.try_call(0, &["DYN.SNAPSHOT", "RELEASE", &snapshot.id]));
+        let connection = self.nodes[self.current].connection.as_mut();
+        if connection.is_some_and(|(open, _)| call(open, &["DYN.SNAPSHOT", "RELEASE", &snapshot.id]).is_err()) {
+            self.nodes[self.current].connection = None;
+        }
         snapshot.loss.get().cloned().map_or(Ok(()), Err)
     }
 
-    /// Closes all connections, because each selects its snapshot when it opens. Returns the previous snapshot.
+    /// Closes the other connections, because each selects its snapshot when it opens. Returns the previous snapshot.
     fn set_snapshot(&mut self, snapshot: Option<Arc<Snapshot>>) -> Option<Arc<Snapshot>> {
-        self.nodes.iter_mut().for_each(|node| node.connection = None);
+        let others = self.nodes.iter_mut().enumerate().filter(|(at, _)| *at != self.current);
+        others.for_each(|(_, node)| node.connection = None);
         std::mem::replace(&mut self.snapshot, snapshot)
     }
 

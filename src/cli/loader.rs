@@ -9,7 +9,7 @@
 //! - A key that takes several requests is [listed in the cluster](unfinished) first, and any later run replaces it. Otherwise
 //!   half a collection would pass for a client's value, and be kept.
 
-mod existing;
+pub mod existing;
 pub mod steps;
 pub mod unfinished;
 pub mod writer;
@@ -19,9 +19,11 @@ use super::evictions::{self, Evictions};
 use super::progress::{Summary, notice, seconds, shown};
 use super::skipped::Skipped;
 use crate::command::rdb::record::Record;
+use crate::domain::collection::Held;
 use crate::resp::reply::Reply;
 use bytes::Bytes;
 use clap::ArgMatches;
+use existing::Siblings;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -62,9 +64,21 @@ pub enum IfDifferent {
     Replace,
 }
 
+impl IfDifferent {
+    /// What `--replace` and `--keep-existing` choose.
+    pub fn of(options: &ArgMatches) -> IfDifferent {
+        match (options.get_flag("replace"), options.get_flag("keep-existing")) {
+            (true, _) => IfDifferent::Replace,
+            (_, true) => IfDifferent::Keep,
+            _ => IfDifferent::Fail,
+        }
+    }
+}
+
 #[derive(Default)]
 struct Counts {
     written: u64,
+    deleted: u64,
     existing: u64,
     /// The existing keys that have another value.
     differing: u64,
@@ -102,11 +116,7 @@ pub struct Loader {
 impl Loader {
     /// Starts or resumes a load. `input` identifies the keys and their order, and must change whenever they do.
     pub fn open(cluster: Cluster, options: &ArgMatches, input: &str) -> Result<Loader, String> {
-        let if_different = match (options.get_flag("replace"), options.get_flag("keep-existing")) {
-            (true, _) => IfDifferent::Replace,
-            (_, true) => IfDifferent::Keep,
-            _ => IfDifferent::Fail,
-        };
+        let if_different = IfDifferent::of(options);
         Loader::open_in(cluster, super::arguments::state_dir(options), if_different, &Skipped::of(options), input)
     }
 
@@ -149,6 +159,13 @@ impl Loader {
         Ok(loader)
     }
 
+    /// Prepares for a load of only those keys of some databases that differ. Their numbers change from run to run, so
+    /// the progress of an earlier run means nothing.
+    pub fn expect_differences(&mut self, databases: impl Iterator<Item = u8>) {
+        (self.checkpoint.position, self.counts) = (0, Counts::default());
+        self.databases.extend(databases);
+    }
+
     fn replaces(&self) -> bool {
         self.if_different == IfDifferent::Replace
     }
@@ -159,7 +176,7 @@ impl Loader {
         Some(self.next - 1).filter(|number| *number >= self.checkpoint.position)
     }
 
-    /// Loads the next key.
+    /// Loads the next key. A record without a value deletes its key.
     pub fn add(&mut self, database: u8, record: Record) -> Result<(), String> {
         let number = self.next;
         self.databases.insert(database);
@@ -292,7 +309,7 @@ impl Loader {
         let found: Vec<&mut Pending> = found.map(|(pending, _)| pending).collect();
         if let Some(first) = found.first() {
             let records: Vec<&Record> = found.iter().map(|pending| &pending.record).collect();
-            let are_present = existing::are_present(&mut self.cluster, first.database, &records)?;
+            let are_present = existing::are_present(&mut self.cluster, first.database, &records, Siblings::AtLeast)?;
             for (pending, _) in found.into_iter().zip(are_present).filter(|(_, is_present)| !is_present) {
                 // The value is a client's, so an earlier attempt of this load has not written it.
                 pending.was_in_doubt = false;
@@ -309,6 +326,7 @@ impl Loader {
         }
         match outcome {
             Outcome::Exists if !pending.was_in_doubt => self.counts.existing += 1,
+            Outcome::Written if pending.record.held == Held::Nothing => self.counts.deleted += 1,
             Outcome::Written | Outcome::Exists => self.counts.written += 1,
             Outcome::InDoubt => {
                 self.aside.1 += steps::bytes(&pending.record) + size_of::<Pending>();
@@ -380,15 +398,16 @@ impl Loader {
     /// Ends a load that has [settled](Loader::settle).
     pub fn finish(self, started: Instant) -> Result<Summary, String> {
         self.checkpoint.remove()?;
-        let Counts { written, existing, differing, differing_libraries, expired, skipped, failed, functions } =
+        let Counts { written, deleted, existing, differing, differing_libraries, expired, skipped, failed, functions } =
             &self.counts;
         let (differing, seconds) = (differing + differing_libraries, seconds(started));
         let mut fields = json!({
-            "written": written, "existing": existing, "expired": expired, "skipped": skipped, "failed": failed,
+            "written": written, "deleted": deleted, "existing": existing, "expired": expired, "skipped": skipped, "failed": failed,
             "differing": differing, "functions": functions, "resumed": self.checkpoint.is_resumed, "seconds": seconds,
         });
         let mut text = format!("Wrote {written} keys and {functions} function libraries in {seconds} s.");
         let others = [
+            (deleted, "were deleted"),
             (existing, "already existed"),
             (expired, "had expired"),
             (skipped, "were skipped"),

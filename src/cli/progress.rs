@@ -88,6 +88,11 @@ impl Progress {
         }
     }
 
+    /// The bytes that have been counted.
+    pub fn bytes(&self) -> u64 {
+        self.state.lock().bytes
+    }
+
     /// Counts keys and bytes, and `done` units of work.
     pub fn add(&self, keys: u64, bytes: u64, done: u64) {
         let state = &mut *self.state.lock();
@@ -118,8 +123,15 @@ pub struct Summary {
 }
 
 impl Summary {
+    /// The summary of a subcommand whose output is data, to which nothing may be added.
+    pub fn silent() -> Summary {
+        Summary { text: String::new(), fields: Value::Null, status: 0 }
+    }
+
     pub fn print(self, as_json: bool) -> ExitCode {
-        let _ = writeln!(stdout(), "{}", if as_json { self.fields.to_string() } else { printable(&self.text) });
+        if !self.fields.is_null() {
+            let _ = writeln!(stdout(), "{}", if as_json { self.fields.to_string() } else { printable(&self.text) });
+        }
         ExitCode::from(self.status)
     }
 }

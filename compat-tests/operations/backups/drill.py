@@ -12,21 +12,25 @@ from operations.stage import Stage
 REPOSITORY = "/var/backups/dynamis"
 
 
-def run_block(cluster: Cluster, block: str, host: str) -> None:
-    """Runs a block in a shell, with the stage's repository, and with the cluster's nodes in place of HOST1, HOST2 and so on."""
+def command_for(cluster: Cluster, block: str, host: str | None) -> tuple[list[str], dict[str, str]]:
+    """A shell command and its environment, with the stage's repository, and the cluster's nodes in place of HOST1, HOST2 and so on."""
     stage = cluster.stage
-    assert all(REPOSITORY in line for line in block.splitlines()), f"a command names another repository: {block}"
+    assert block.count(REPOSITORY) == block.count("dynamis-server"), f"a command names another repository: {block}"
     script, replaced = re.subn(rf"redis://{host}(\d):6379", lambda match: cluster.url(int(match[1]) - 1), block)
-    assert 0 < replaced == block.count("://"), f"a command names an unknown address: {block}"
+    assert replaced == block.count("://") and (replaced > 0) == bool(host), f"a command names an unknown address: {block}"
     programs = stage.path("bin")
     programs.mkdir()
     (programs / "dynamis-server").symlink_to(stage.binary)
     script = script.replace(REPOSITORY, shlex.quote(str(stage.repository)))
-    stage.run(["sh", "-e", "-c", script], {"PATH": f"{programs}:{os.environ['PATH']}"})
+    return ["sh", "-e", "-c", script], {"PATH": f"{programs}:{os.environ['PATH']}"}
+
+
+def run_block(cluster: Cluster, block: str, host: str) -> None:
+    cluster.stage.run(*command_for(cluster, block, host))
 
 
 def drill(stage: Stage) -> None:
-    backing_up, restoring = documentation.code_blocks("sh")[:2]
+    backing_up, restoring = documentation.code_blocks("sh")[2:4]
     old = Cluster(stage, 3)
     connection = old.connect()
     data.write_every_type(connection)

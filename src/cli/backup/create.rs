@@ -7,9 +7,9 @@
 use super::damage::Damage;
 use super::lineage::Lineage;
 use super::manifest::{FORMAT, Manifest, Part, RANGES, Segment, format_time};
-use super::names::{BACKUPS, COPIES, DAMAGED, DATA, ID_FORMAT, UNFINISHED, manifest_name};
+use super::names::{BACKUPS, DAMAGED, DATA, ID_FORMAT, UNFINISHED};
 use super::part::{self, Shared};
-use super::prune::{self, Surplus};
+use super::prune::{self, Retention, Surplus};
 use super::repository::{ReadError, Repository};
 use super::{policies, settings};
 use crate::cli::arguments;
@@ -34,6 +34,49 @@ const ROUNDS_MAX: usize = 10;
 /// The shortest time between two saves of the progress file.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// Why a backup is degraded if it was taken from the regions that have survived.
+pub(super) const PARTIAL: &str = "a region or several of its nodes were missing, so in every database, including exact ones, it \
+    lacks the writes that only those nodes have, and may hold their last transactions in part";
+
+/// Why a moment of a continuous backup is degraded. It does not wait for a node that is down.
+pub(super) const NODE_DOWN: &str =
+    "it may miss writes that are on fewer than a majority of their home nodes, because a node was down";
+
+/// The kind of backup that the operator has asked for.
+#[derive(Clone, Copy)]
+pub(super) struct Plan {
+    pub is_full: bool,
+    pub is_new_cluster: bool,
+    /// The interval of a continuous backup.
+    pub interval_ms: Option<u64>,
+}
+
+impl Plan {
+    pub fn of(options: &ArgMatches) -> Plan {
+        let interval_ms = options.get_one::<u32>("follow").map(|seconds| u64::from(*seconds) * 1000);
+        Plan { is_full: options.get_flag("full"), is_new_cluster: options.get_flag("new-cluster"), interval_ms }
+    }
+}
+
+/// Takes a backup in a locked repository.
+pub(super) fn take(repository: &Repository, cluster: &mut Cluster, plan: Plan) -> Result<Manifest, String> {
+    let (mut manifest, _) = begin(repository, cluster, plan)?;
+    complete(repository, cluster, &mut manifest)?;
+    repository.delete_progress_files()?;
+    Ok(manifest)
+}
+
+/// The ID for a backup or increment that starts at this time, and must follow the `newest` one.
+pub(super) fn new_id(started_ms: u64, newest: Option<&str>) -> Result<String, String> {
+    let id = format_time(started_ms, ID_FORMAT);
+    match newest.filter(|newest| *newest >= id.as_str()) {
+        Some(newest) => Err(format!(
+            "the repository has the backup {newest}, which is not older than this one; check this machine's clock"
+        )),
+        None => Ok(id),
+    }
+}
+
 pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let (started, mut repository, mut cluster) =
         (Instant::now(), Repository::open(options)?, arguments::cluster(options, "from")?);
@@ -46,7 +89,7 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         format!("{error}\nThe backup is not complete. {earlier}")
     })?;
     let age_ms = wall_ms().saturating_sub(manifest.started_ms).to_string();
-    if let Err(error) = delete_progress_files(&repository).and(cluster.call(0, &["DYN.BACKEDUP", &age_ms])) {
+    if let Err(error) = repository.delete_progress_files().and(cluster.call(0, &["DYN.BACKEDUP", &age_ms])) {
         notice(&format!("the backup is complete, but: {error}"));
     }
     let sum = |figure: fn(&Segment) -> u64| manifest.own_segments().map(figure).sum::<u64>();
@@ -104,7 +147,7 @@ fn attempt(repository: &mut Repository, cluster: &mut Cluster, options: &ArgMatc
         Err(error) if repository.is_full() => return Ok(Attempt::Full(error, 0)),
         locked => locked?,
     }
-    let (mut manifest, is_resumed) = begin(repository, cluster, options)?;
+    let (mut manifest, is_resumed) = begin(repository, cluster, Plan::of(options))?;
     match complete(repository, cluster, &mut manifest) {
         Ok(()) => Ok(Attempt::Complete(Box::new(manifest), is_resumed)),
         Err(error) if repository.is_full() => {
@@ -126,7 +169,7 @@ fn missing_bytes(
     filled: u64,
 ) -> Result<u64, String> {
     let dry_run = repository.dry_run();
-    let (mut manifest, _) = begin(&dry_run, cluster, options)?;
+    let (mut manifest, _) = begin(&dry_run, cluster, Plan::of(options))?;
     complete(&dry_run, cluster, &mut manifest)?;
     let needed = repository.space_of(&prune::written_by(&dry_run, &manifest)?);
     // If the disk reports enough space, the backup has hit a quota.
@@ -136,7 +179,7 @@ fn missing_bytes(
 
 /// Deletes just enough old backups to free `missing` bytes, or none if that would leave fewer than `kept`.
 fn make_room(repository: &mut Repository, missing: u64, kept: u32, pruned: &mut Vec<String>) -> Result<(), String> {
-    let mut surplus = Surplus::beyond(repository, kept)?;
+    let mut surplus = Surplus::beyond(repository, Retention::newest(kept))?;
     let available = repository.space_of(&surplus.files);
     if available < missing {
         return Err(format!(
@@ -155,17 +198,13 @@ fn make_room(repository: &mut Repository, missing: u64, kept: u32, pruned: &mut 
 const INCREMENTS_MAX: u32 = 24;
 
 /// Returns the manifest of a new backup with all parts unread, and whether it builds on an interrupted run.
-fn begin(repository: &Repository, cluster: &Cluster, options: &ArgMatches) -> Result<(Manifest, bool), String> {
-    let (cluster_id, is_full, started_ms) = (cluster.info("cluster_id"), options.get_flag("full"), wall_ms());
-    let (id, newest_id) = (format_time(started_ms, ID_FORMAT), repository.ids(BACKUPS)?.pop());
-    if let Some(newest) = newest_id.as_ref().filter(|newest| **newest >= id) {
-        return Err(format!(
-            "the repository has the backup {newest}, which is not older than this one; check this machine's clock"
-        ));
-    }
+fn begin(repository: &Repository, cluster: &Cluster, plan: Plan) -> Result<(Manifest, bool), String> {
+    let (cluster_id, is_full, started_ms) = (cluster.info("cluster_id"), plan.is_full, wall_ms());
+    let newest_id = repository.ids(BACKUPS)?.pop();
+    let id = new_id(started_ms, newest_id.as_deref())?;
     let is_own = |manifest: &Manifest| manifest.cluster_id == cluster_id;
     let newest = unless_damaged(newest_id.as_ref().map(|id| repository.backup(id)))?.filter(is_own);
-    if !options.get_flag("new-cluster") && !newest.as_ref().is_some_and(|newest| newest.is_cluster_checked) {
+    if !plan.is_new_cluster && !newest.as_ref().is_some_and(|newest| newest.is_cluster_checked) {
         Lineage::read(repository)?.admit(cluster_id, cluster.info("restored_from"))?;
     }
     let unfinished = repository.ids(UNFINISHED)?.pop().filter(|other| Some(other) > newest_id.as_ref() && *other < id);
@@ -184,6 +223,7 @@ fn begin(repository: &Repository, cluster: &Cluster, options: &ArgMatches) -> Re
         cluster_id: cluster_id.to_owned(),
         is_cluster_checked: true,
         started_ms,
+        interval_ms: plan.interval_ms,
         ..Manifest::default()
     };
     if is_resumed {
@@ -206,8 +246,7 @@ fn unless_damaged(read: Option<Result<Manifest, ReadError>>) -> Result<Option<Ma
 
 /// Whether every part can take another run. Interrupted backups add runs, as increments do.
 fn has_few_runs(manifest: &Manifest) -> bool {
-    let runs = |part: &Part| part.segments.chunk_by(|a, b| a.backup == b.backup).count();
-    manifest.parts.iter().all(|part| runs(part) <= INCREMENTS_MAX as usize)
+    manifest.parts.iter().all(|part| part.runs().count() <= INCREMENTS_MAX as usize)
 }
 
 /// Whether the next backup can be an increment of `previous`. The existing increments must be few, and their total size
@@ -249,19 +288,21 @@ fn complete(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manif
     repository.save(UNFINISHED, manifest)?;
     capture(repository, cluster, manifest)?;
     manifest.generations = manifest.parts.iter().filter_map(|part| part.generation.clone()).collect();
-    manifest.parts.retain(|part| !part.segments.is_empty());
+    // Increments may add keys to an empty database, and the merged backup then needs its generation.
+    let is_followed = manifest.interval_ms.is_some();
+    manifest.parts.retain(|part| !part.segments.is_empty() || (is_followed && part.range == 0));
     manifest.finished_ms = wall_ms();
-    repository.save(COPIES, manifest)?;
-    repository.check_files(manifest, &repository.list(DATA)?)?;
-    repository.save(BACKUPS, manifest)
+    repository.publish(manifest)
 }
 
-fn delete_progress_files(repository: &Repository) -> Result<(), String> {
-    repository.ids(UNFINISHED)?.iter().try_for_each(|id| repository.delete(&manifest_name(UNFINISHED, id)))
-}
-
-/// Reads the cluster's settings and keys into the backup.
-fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manifest) -> Result<(), String> {
+/// Waits until all writes are on their home nodes, or degrades the backup.
+fn wait_for_replicas(cluster: &mut Cluster, manifest: &mut Manifest) -> Result<(), String> {
+    if manifest.interval_ms.is_some() {
+        // The next increments add the copies that arrive late.
+        cluster.poll()?;
+        manifest.degraded = (cluster.members_down() > 0).then(|| NODE_DOWN.to_owned());
+        return Ok(());
+    }
     if cluster.members_down() > 0 {
         notice(&format!("a node is down; waiting up to {} s for it", cluster.timeout.as_secs()));
     }
@@ -270,13 +311,17 @@ fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manife
             "it may miss writes that are on fewer than a majority of their home nodes, because {why}"
         ));
     }
+    Ok(())
+}
+
+/// Reads the cluster's settings and keys into the backup.
+fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manifest) -> Result<(), String> {
+    wait_for_replicas(cluster, manifest)?;
     let taken = take_snapshot(cluster)?;
+    manifest.moment_ms = Some(cluster.clock.upper_bound_ms());
     let is_partial = taken == Ok(Coverage::Partial);
     if is_partial {
-        manifest.degrade(
-            "a region or several of its nodes were missing, so in every database, including exact ones, it lacks the \
-             writes that only those nodes have, and may hold their last transactions in part",
-        );
+        manifest.degrade(PARTIAL);
     }
     let read = settings::read(cluster).and_then(|settings| {
         manifest.settings = settings;
@@ -290,11 +335,13 @@ fn capture(repository: &Repository, cluster: &mut Cluster, manifest: &mut Manife
         return Ok(());
     };
     manifest.degrade(&format!("its keys are not from one point in time: {why}"));
-    reread_replaced_databases(repository, cluster, manifest, &progress)
+    reread_replaced_databases(repository, cluster, manifest, &progress)?;
+    manifest.moment_ms = Some(cluster.clock.upper_bound_ms());
+    Ok(())
 }
 
 /// Takes a snapshot, if necessary only of the regions that have survived. The inner error says why there is none.
-fn take_snapshot(cluster: &mut Cluster) -> Result<Result<Coverage, String>, String> {
+pub(super) fn take_snapshot(cluster: &mut Cluster) -> Result<Result<Coverage, String>, String> {
     let Err(why) = cluster.take_snapshot(Coverage::Full)? else { return Ok(Ok(Coverage::Full)) };
     cluster.poll()?;
     let may_lack_region = cluster.members_down() > 0 && policies::has_regions(&policies::read(cluster, 0)?);
@@ -358,7 +405,7 @@ fn read_parts(
         }
         state.result.clone()
     };
-    let (shared, state_ref) = (Shared { repository, id: &id, progress, save: &save }, &state);
+    let (shared, state_ref) = (Shared { repository, id: &id, progress, embedded_bytes_max: 0, save: &save }, &state);
     std::thread::scope(|scope| {
         for number in 0..THREADS {
             let (mut cluster, shared) = (cluster.duplicate(number), &shared);

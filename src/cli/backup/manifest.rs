@@ -8,6 +8,7 @@ use super::store::Stored;
 use crate::cli::progress::notice;
 use crate::domain::key::{DATABASES, SLOTS, Slots};
 use chrono::DateTime;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
@@ -41,6 +42,13 @@ pub struct Manifest {
     /// The start time, in Unix milliseconds.
     pub started_ms: u64,
     pub finished_ms: u64,
+    /// When its snapshot was complete, by the cluster's clock. Earlier releases did not record it.
+    pub moment_ms: Option<u64>,
+    /// The time between two increments, if a continuous backup has written this one.
+    pub interval_ms: Option<u64>,
+    /// Whether it was merged from the previous backup and its journal, and has the ID of the last increment there.
+    #[serde(default)]
+    pub is_merged: bool,
     /// The reasons why the backup does not meet the usual guarantees.
     pub degraded: Option<String>,
     /// Whether all keys of the backup are from one snapshot of the cluster.
@@ -54,7 +62,7 @@ pub struct Manifest {
 }
 
 /// The cluster settings in a backup.
-#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Settings {
     /// For each database, the reply of `DYN.DATABASE`.
     pub policies: Vec<String>,
@@ -93,6 +101,9 @@ pub struct Segment {
     /// If a large key has made the RDB file too long, the earlier parts of that file. `data_hash` names the last part.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub chunks: Vec<Chunk>,
+    /// The two files in Base64, if they belong to an increment and are too small to be stored by themselves.
+    pub embedded_data: Option<String>,
+    pub embedded_index: Option<String>,
 }
 
 /// A part of a segment's RDB file.
@@ -104,7 +115,12 @@ pub struct Chunk {
 
 impl Chunk {
     pub fn file(&self, backup: &str) -> Needed<'_> {
-        Needed { name: format!("data/{backup}/{}.rdb.lz4", self.hash), hash: &self.hash, bytes: self.bytes }
+        Needed {
+            name: format!("data/{backup}/{}.rdb.lz4", self.hash),
+            hash: &self.hash,
+            bytes: self.bytes,
+            embedded: None,
+        }
     }
 }
 
@@ -113,6 +129,7 @@ pub struct Needed<'a> {
     pub name: String,
     pub hash: &'a str,
     pub bytes: u64,
+    pub embedded: Option<&'a str>,
 }
 
 /// The SHA-256 hash of some bytes, in hexadecimal.
@@ -125,6 +142,34 @@ pub fn format_time(unix_ms: u64, format: &str) -> String {
     DateTime::from_timestamp_millis(unix_ms.cast_signed()).unwrap_or_default().format(format).to_string()
 }
 
+/// A time as messages show it, and as `--at` accepts it.
+pub fn shown_time(unix_ms: u64) -> String {
+    format_time(unix_ms, "%Y-%m-%dT%H:%M:%S%.3fZ")
+}
+
+/// Encodes a value as TOML, after a line with its hash.
+pub fn seal(value: &impl Serialize) -> Result<Vec<u8>, String> {
+    let text = toml::to_string(value).map_err(|error| error.to_string())?;
+    Ok(format!("# {}\n{text}", hash(text.as_bytes())).into_bytes())
+}
+
+/// Undoes [`seal`], unless the field `format` exceeds `format_max`. Errors are worded so that the caller can prefix them
+/// with the file name.
+pub fn unseal<T: DeserializeOwned>(bytes: &[u8], format_max: u32) -> Result<T, String> {
+    let parts = std::str::from_utf8(bytes).ok().and_then(|text| text.strip_prefix("# ")?.split_once('\n'));
+    let (_, text) = parts
+        .filter(|(stated, text)| *stated == hash(text.as_bytes()))
+        .ok_or("it does not match the hash at offset 2")?;
+    let table: toml::Table = toml::from_str(text).map_err(|error| error.message().to_owned())?;
+    if table.get("format").and_then(toml::Value::as_integer) > Some(format_max.into()) {
+        return Err("it was written by a later release of Dynamis".to_owned());
+    }
+    table.try_into().map_err(|error| error.message().to_owned())
+}
+
+/// The error for a file whose hash is right, but whose names are not [plain](is_plain).
+pub const UNSOUND: &str = "it names a file or a database that cannot exist";
+
 /// Whether a name is safe to use in a path, so that it cannot escape the repository.
 pub fn is_plain(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-')
@@ -136,6 +181,7 @@ impl Segment {
             name: format!("data/{}/{}.rdb.lz4", self.backup, self.data_hash),
             hash: &self.data_hash,
             bytes: self.data_bytes,
+            embedded: self.embedded_data.as_deref(),
         }
     }
 
@@ -144,6 +190,7 @@ impl Segment {
             name: format!("data/{}/{}.index.lz4", self.backup, self.index_hash),
             hash: &self.index_hash,
             bytes: self.index_bytes,
+            embedded: self.embedded_index.as_deref(),
         }
     }
 
@@ -164,12 +211,22 @@ impl Segment {
     pub fn bytes(&self) -> u64 {
         self.files().map(|file| file.bytes).sum()
     }
+
+    /// Whether all its files are inside the repository.
+    pub fn is_sound(&self) -> bool {
+        is_plain(&self.backup) && self.files().all(|file| is_plain(file.hash))
+    }
 }
 
 impl Part {
     pub fn slots(&self) -> Slots {
         let width = SLOTS / u16::from(RANGES);
         Slots { first: u16::from(self.range) * width, last: u16::from(self.range) * width + (width - 1) }
+    }
+
+    /// The segments of each run, oldest first.
+    pub fn runs(&self) -> impl DoubleEndedIterator<Item = &[Segment]> {
+        self.segments.chunk_by(|a, b| a.backup == b.backup)
     }
 
     /// Discards the progress that `backup` has made on this part.
@@ -225,36 +282,30 @@ impl Manifest {
     }
 
     pub fn kind(&self) -> &'static str {
-        if self.base == self.id { "full" } else { "incremental" }
+        match self.base == self.id {
+            _ if self.is_merged => "merged",
+            true => "full",
+            false => "incremental",
+        }
+    }
+
+    /// A time at which the cluster had reached the state in this backup.
+    pub fn time_ms(&self) -> u64 {
+        self.moment_ms.unwrap_or(self.finished_ms)
     }
 
     pub fn encode(&self) -> Result<Vec<u8>, String> {
         let has_chunks = self.segments().any(|segment| !segment.chunks.is_empty());
         let format = if has_chunks { FORMAT_WITH_CHUNKS } else { self.format };
-        let text = toml::to_string(&Manifest { format, ..self.clone() }).map_err(|error| error.to_string())?;
-        Ok(format!("# {}\n{text}", hash(text.as_bytes())).into_bytes())
+        seal(&Manifest { format, ..self.clone() })
     }
 
-    /// Parses and validates a manifest. Error messages are worded so that the caller can prefix them with the file
-    /// name.
+    /// Parses and validates a manifest, with the errors of [`unseal`].
     pub fn decode(bytes: &[u8]) -> Result<Manifest, String> {
-        #[derive(Deserialize)]
-        struct Header {
-            format: u32,
-        }
-        let parts = std::str::from_utf8(bytes).ok().and_then(|text| text.strip_prefix("# ")?.split_once('\n'));
-        let (_, text) = parts
-            .filter(|(stated, text)| *stated == hash(text.as_bytes()))
-            .ok_or("it does not match the hash at offset 2")?;
-        if toml::from_str::<Header>(text).is_ok_and(|header| header.format > FORMAT_WITH_CHUNKS) {
-            return Err("it was written by a later release of Dynamis".to_owned());
-        }
-        let manifest: Manifest = toml::from_str(text).map_err(|error| error.message().to_owned())?;
+        let manifest: Manifest = unseal(bytes, FORMAT_WITH_CHUNKS)?;
         let is_sound = is_plain(&manifest.id)
             && manifest.parts.iter().all(|part| part.database < DATABASES && part.range < RANGES)
-            && manifest
-                .segments()
-                .all(|segment| is_plain(&segment.backup) && segment.files().all(|file| is_plain(file.hash)));
-        if is_sound { Ok(manifest) } else { Err("it names a file or a database that cannot exist".to_owned()) }
+            && manifest.segments().all(Segment::is_sound);
+        if is_sound { Ok(manifest) } else { Err(UNSOUND.to_owned()) }
     }
 }

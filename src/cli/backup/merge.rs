@@ -1,4 +1,4 @@
-//! Merges the runs of a part into its live keys, in storage order. It holds one segment of each run.
+//! Merges runs into the newest entry of each key, in storage order. It holds one segment of each run.
 //!
 //! A merge for a restore reads as much of each segment as its intact files allow.
 
@@ -6,66 +6,96 @@ use super::damage::Damage;
 use super::index::{Digest, Key};
 use super::manifest::Segment;
 use super::repository::Repository;
-use super::segment::{Entry, SegmentReader, open_data};
+use super::segment::{Contents, Entry, SegmentReader, open_data};
 use crate::command::rdb::file_reader::Item;
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
 
 /// The entries of a segment or a run, in storage order.
-type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + 'a>;
+pub type Entries<'a> = Box<dyn Iterator<Item = Result<Entry, String>> + 'a>;
 
-struct Run<'a> {
-    head: Option<Entry>,
-    rest: Entries<'a>,
+/// How segments are read.
+#[derive(Clone, Copy)]
+pub enum Reading<'a> {
+    /// A damaged file is an error.
+    Intact(Contents),
+    /// It reads the records in the files that are not damaged. An entry has no record if its newest value is lost.
+    Salvaging(&'a Damage),
 }
 
+impl Reading<'_> {
+    pub const INDEXES: Reading<'static> = Reading::Intact(Contents::Nothing);
+    pub const RECORDS: Reading<'static> = Reading::Intact(Contents::Records);
+}
+
+/// The entries of one run. Each segment is opened when it is reached.
+pub fn run<'a>(repository: &'a Repository, segments: &'a [Segment], reading: Reading<'a>) -> Entries<'a> {
+    Box::new(segments.iter().flat_map(move |segment| {
+        let opened = match reading {
+            Reading::Intact(contents) => indexed(repository, segment, contents),
+            Reading::Salvaging(damage) => intact_entries(repository, segment, damage),
+        };
+        opened.unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
+    }))
+}
+
+/// As an iterator, it yields the deleted keys too.
 pub struct Merge<'a> {
-    /// The runs, newest first.
-    runs: Vec<Run<'a>>,
+    /// The runs, oldest first, each with its next entry.
+    runs: Vec<(Entries<'a>, Option<Entry>)>,
+    /// The keys of those entries with their runs. The top is the least key in its newest run.
+    heads: BinaryHeap<(Reverse<Key>, usize)>,
+    /// The runs whose next entry has yet to be read.
+    unread: Vec<usize>,
 }
 
 impl<'a> Merge<'a> {
-    /// Starts a merge of the indexes, whose entries have no records.
-    pub fn new(repository: &'a Repository, segments: &'a [Segment]) -> Merge<'a> {
-        Merge::of(segments, move |segment| indexed(repository, segment, false))
+    /// Merges runs that are given oldest first.
+    pub fn of(runs: impl IntoIterator<Item = Entries<'a>>) -> Merge<'a> {
+        let runs = Vec::from_iter(runs.into_iter().map(|run| (run, None)));
+        Merge { unread: (0..runs.len()).collect(), runs, heads: BinaryHeap::new() }
     }
 
-    /// Starts a merge of all files that are not damaged. An entry has no record if its newest value is lost.
-    pub fn salvaging(repository: &'a Repository, segments: &'a [Segment], damage: &'a Damage) -> Merge<'a> {
-        Merge::of(segments, move |segment| intact_entries(repository, segment, damage))
-    }
-
-    fn of(segments: &'a [Segment], open: impl Fn(&'a Segment) -> Result<Entries<'a>, String> + Copy + 'a) -> Merge<'a> {
-        let entries = move |segment: &'a Segment| -> Entries<'a> {
-            open(segment).unwrap_or_else(|error| Box::new(std::iter::once(Err(error))))
-        };
-        let mut runs = Vec::new();
-        for run in segments.chunk_by(|a, b| a.backup == b.backup).rev() {
-            runs.push(Run { head: None, rest: Box::new(run.iter().flat_map(entries)) });
-        }
-        Merge { runs }
+    /// Merges the runs that the segments of a part form.
+    pub fn new(repository: &'a Repository, segments: &'a [Segment], reading: Reading<'a>) -> Merge<'a> {
+        Merge::of(segments.chunk_by(|a, b| a.backup == b.backup).map(|segments| run(repository, segments, reading)))
     }
 
     /// The next key that has not been deleted.
     pub fn next_entry(&mut self) -> Result<Option<Entry>, String> {
-        loop {
-            for run in self.runs.iter_mut().filter(|run| run.head.is_none()) {
-                run.head = run.rest.next().transpose()?;
-            }
-            let heads = self.runs.iter_mut().map(|run| &mut run.head).filter(|head| head.is_some());
-            // Among equal keys, `min_by` picks the first, which comes from the newest run.
-            let least =
-                heads.min_by(|a, b| a.as_ref().map(|entry| &entry.key).cmp(&b.as_ref().map(|entry| &entry.key)));
-            let Some(entry) = least.and_then(Option::take) else { return Ok(None) };
-            self.runs.iter_mut().for_each(|run| drop(run.head.take_if(|older| older.key == entry.key)));
-            if entry.digest.is_some() {
-                return Ok(Some(entry));
-            }
+        self.find(|entry| !entry.as_ref().is_ok_and(|entry| entry.digest.is_none())).transpose()
+    }
+
+    /// The number of keys that have not been deleted.
+    pub fn count_live(mut self) -> Result<u64, String> {
+        self.try_fold(0, |count, entry| Ok(count + u64::from(entry?.digest.is_some())))
+    }
+
+    fn next_change(&mut self) -> Result<Option<Entry>, String> {
+        while let Some(at) = self.unread.pop() {
+            let (rest, head) = &mut self.runs[at];
+            *head = rest.next().transpose()?;
+            self.heads.extend(head.as_ref().map(|entry| (Reverse(entry.key.clone()), at)));
         }
+        let Some((key, newest)) = self.heads.pop() else { return Ok(None) };
+        while self.heads.peek().is_some_and(|(other, _)| *other == key) {
+            self.unread.extend(self.heads.pop().map(|(_, older)| older));
+        }
+        self.unread.push(newest);
+        Ok(self.runs[newest].1.take())
     }
 }
 
-/// Reads a segment's index, and its data file if `reads_data` is set.
-fn indexed<'a>(repository: &'a Repository, segment: &'a Segment, reads_data: bool) -> Result<Entries<'a>, String> {
-    let mut reader = SegmentReader::open(repository, segment, reads_data)?;
+impl Iterator for Merge<'_> {
+    type Item = Result<Entry, String>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.next_change().transpose()
+    }
+}
+
+fn indexed<'a>(repository: &'a Repository, segment: &'a Segment, contents: Contents) -> Result<Entries<'a>, String> {
+    let mut reader = SegmentReader::open(repository, segment, contents)?;
     Ok(Box::new(std::iter::from_fn(move || reader.next_entry().transpose())))
 }
 
@@ -77,11 +107,14 @@ fn intact_entries<'a>(
     damage: &Damage,
 ) -> Result<Entries<'a>, String> {
     match (damage.includes(&segment.index()), damage.includes_data_of(segment)) {
-        (false, false) => indexed(repository, segment, true),
+        (false, false) => indexed(repository, segment, Contents::Records),
         (false, true) => {
             // If the data has several chunks, the records before the damaged one are intact.
-            let mut intact = indexed(repository, segment, true).into_iter().flatten().map_while(Result::ok).fuse();
-            Ok(Box::new(indexed(repository, segment, false)?.map(move |listed| intact.next().map_or(listed, Ok))))
+            let mut intact =
+                indexed(repository, segment, Contents::Records).into_iter().flatten().map_while(Result::ok).fuse();
+            Ok(Box::new(
+                indexed(repository, segment, Contents::Nothing)?.map(move |listed| intact.next().map_or(listed, Ok)),
+            ))
         }
         (true, false) => unindexed(repository, segment),
         (true, true) => Ok(Box::new(std::iter::empty())),
@@ -93,7 +126,8 @@ fn unindexed<'a>(repository: &'a Repository, segment: &'a Segment) -> Result<Ent
     let mut reader = open_data(repository, segment)?;
     Ok(Box::new(std::iter::from_fn(move || reader.next_item().transpose()).map(move |item| match item {
         Ok(Item::Key { record, unsupported: None, .. }) => {
-            Ok(Entry { key: Key::new(record.key.clone()), digest: Some(Digest::default()), record: Some(record) })
+            let (key, digest) = (Key::new(record.key.clone()), Some(Digest::default()));
+            Ok(Entry { key, digest, record: Some(Box::new(record)), encoded: None })
         }
         Ok(_) => Err(failed(&"it holds something that no backup writes")),
         Err(error) => Err(failed(&error)),

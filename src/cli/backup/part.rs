@@ -1,4 +1,5 @@
 //! Backs up one part: compares the cluster's keys with the earlier runs, and stores the differences as a new run.
+//! An increment stores its runs in the same way, but knows the keys in advance.
 //!
 //! # Contract
 //! - A failed read is retried or fails the backup. It never counts as an absent key.
@@ -6,8 +7,9 @@
 //! - A segment ends between two tokens, so the part can continue from the next token.
 
 use super::index::{Digest, Key};
+use super::listing::{self, Page};
 use super::manifest::{Part, Segment};
-use super::merge::Merge;
+use super::merge::{Merge, Reading};
 use super::repository::Repository;
 use super::segment::{Entry, SegmentWriter};
 use crate::cli::cluster::{Cluster, RetryBudget};
@@ -15,12 +17,15 @@ use crate::cli::dump::Dumped;
 use crate::cli::progress::{Progress, shown};
 use crate::command::dynamis::backup::cursor_at;
 use crate::dynamo::scan::Position;
-use crate::resp::reply::Reply;
 use std::collections::VecDeque;
 
 /// The maximum number of queued steps, and the maximum size of their requests, which must fit into the socket's buffer.
 const STEPS_MAX: usize = 1024;
 const REQUEST_BYTES_MAX: usize = 32 << 10;
+
+/// The keys of an increment that are read at once. A larger batch would make the node move the connection to a thread with
+/// a low priority, from which it would then run the pause of each later snapshot.
+const CHANGED_KEYS_AT_ONCE: usize = 128;
 
 /// The overhead that the rate limit charges for each listed key.
 const KEY_BYTES: usize = 32;
@@ -41,6 +46,8 @@ pub struct Shared<'a> {
     pub repository: &'a Repository,
     pub id: &'a str,
     pub progress: &'a Progress,
+    /// See [`SegmentWriter::store`].
+    pub embedded_bytes_max: usize,
     /// Called whenever a part has advanced.
     pub save: &'a (dyn Fn(&Part) -> Result<(), String> + Sync),
 }
@@ -57,46 +64,47 @@ struct Run<'a> {
     saved_keys: u64,
 }
 
-fn digest(reply: &Reply) -> Option<Digest> {
-    if let Reply::Bulk(bytes) = reply { bytes[..].try_into().ok() } else { None }
+/// Stores the current state of some keys of a database, which are in storage order, as one run.
+pub fn back_up_keys<'a>(
+    shared: &Shared<'_>,
+    cluster: &mut Cluster,
+    database: u8,
+    keys: impl IntoIterator<Item = &'a Key>,
+) -> Result<Vec<Segment>, String> {
+    let mut run = Run::new(shared, cluster, Part { database, ..Part::default() });
+    for key in keys {
+        // No key has this digest, so each one is stored or marked as deleted.
+        run.push(key.clone(), Step::Fetch(Some(Digest::default())))?;
+        if run.steps.0.len() >= CHANGED_KEYS_AT_ONCE {
+            run.drain()?;
+        }
+    }
+    run.drain()?;
+    run.end_segment(None)?;
+    Ok(run.part.segments)
 }
 
 /// Reads the rest of a part. If its database has been flushed or swapped, the part is saved as unread instead.
 pub fn back_up(shared: &Shared<'_>, cluster: &mut Cluster, part: Part) -> Result<(), String> {
     let from = part.unread.as_ref().and_then(|token| u64::from_str_radix(token, 16).ok()).unwrap_or(0);
     let earlier: Vec<Segment> = part.segments.iter().filter(|segment| segment.backup != shared.id).cloned().collect();
-    let mut earlier = Merge::new(shared.repository, &earlier);
+    let mut earlier = Merge::new(shared.repository, &earlier, Reading::INDEXES);
     let mut next_old = move || loop {
         match earlier.next_entry() {
             Ok(Some(entry)) if entry.key.token < from => {}
             other => return other.map_err(|error| format!("{error}; take a backup with --full")),
         }
     };
-    let (database, slots, saved_keys) = (part.database, part.slots(), part.keys);
-    let mut run = Run {
-        shared,
-        cluster,
-        part,
-        segment: SegmentWriter::new(database),
-        steps: Default::default(),
-        last_token: None,
-        saved_keys,
-    };
+    let (database, slots) = (part.database, part.slots());
+    let mut run = Run::new(shared, cluster, part);
     let (mut cursor, mut old): (_, Option<Entry>) = (cursor_at(&Position::token(from)), next_old()?);
-    while cursor != "0" {
-        run.cluster.poll()?;
-        let request =
-            ["DYN.SCAN", &cursor, "SLOTS", &slots.first.to_string(), &slots.last.to_string(), "COUNT", "4096"];
-        let page = run.cluster.call(database, &request)?;
-        let [next, generation, listed] = page.items() else {
-            return Err("the reply to DYN.SCAN is malformed".to_owned());
-        };
-        if *run.part.generation.get_or_insert_with(|| generation.to_text()) != generation.to_text() {
+    while cursor != listing::END {
+        let Page { next, generation, keys } = listing::page(run.cluster, database, slots, &cursor)?;
+        if *run.part.generation.get_or_insert_with(|| generation.clone()) != generation {
             run.part.restart(shared.id);
             return (shared.save)(&run.part);
         }
-        for pair in listed.items().chunks_exact(2) {
-            let key = Key::new(pair[0].bulk());
+        for (key, digest) in keys {
             while let Some(missing) = old.take_if(|old| old.key < key) {
                 run.push(missing.key, Step::Delete)?;
                 old = next_old()?;
@@ -105,12 +113,9 @@ pub fn back_up(shared: &Shared<'_>, cluster: &mut Cluster, part: Part) -> Result
             if before.is_some() {
                 old = next_old()?;
             }
-            run.push(
-                key,
-                if before.is_some() && digest(&pair[1]) == before { Step::Keep } else { Step::Fetch(before) },
-            )?;
+            run.push(key, if before.is_some() && digest == before { Step::Keep } else { Step::Fetch(before) })?;
         }
-        cursor = next.to_text();
+        cursor = next;
     }
     while let Some(missing) = old {
         run.push(missing.key, Step::Delete)?;
@@ -120,7 +125,12 @@ pub fn back_up(shared: &Shared<'_>, cluster: &mut Cluster, part: Part) -> Result
     run.end_segment(None)
 }
 
-impl Run<'_> {
+impl<'a> Run<'a> {
+    fn new(shared: &'a Shared<'a>, cluster: &'a mut Cluster, part: Part) -> Run<'a> {
+        let (segment, saved_keys) = (SegmentWriter::new(part.database), part.keys);
+        Run { shared, cluster, part, segment, steps: Default::default(), last_token: None, saved_keys }
+    }
+
     fn push(&mut self, key: Key, step: Step) -> Result<(), String> {
         self.steps.1 += if matches!(step, Step::Fetch(_)) { key.name.len() + KEY_BYTES } else { 0 };
         self.steps.0.push_back((key, step));
@@ -208,7 +218,8 @@ impl Run<'_> {
     /// Stores the segment. `next` is the token at which the part continues.
     fn end_segment(&mut self, next: Option<u64>) -> Result<(), String> {
         let segment = std::mem::replace(&mut self.segment, SegmentWriter::new(self.part.database));
-        self.part.segments.extend(segment.store(self.shared.repository, self.shared.id)?);
+        let Shared { repository, id, embedded_bytes_max, .. } = *self.shared;
+        self.part.segments.extend(segment.store(repository, id, embedded_bytes_max)?);
         (self.part.unread, self.saved_keys) = (next.map(|token| format!("{token:x}")), self.part.keys);
         (self.shared.save)(&self.part)
     }

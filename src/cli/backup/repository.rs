@@ -3,10 +3,12 @@
 use super::directory::Directory;
 use super::lease::Lease;
 use super::manifest::{Manifest, Needed, hash, is_plain};
-use super::names::{BACKUPS, COPIES, UNFINISHED, is_id, manifest_name};
+use super::names::{BACKUPS, COPIES, DATA, UNFINISHED, is_id, manifest_name};
 use super::store::{Store, Stored};
 use crate::cli::arguments::text;
 use crate::cli::progress::notice;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use clap::ArgMatches;
 use parking_lot::Mutex;
@@ -48,6 +50,7 @@ pub struct Repository {
     locked_file: Option<File>,
     lease: Option<Lease>,
     is_full: AtomicBool,
+    has_failed: AtomicBool,
 }
 
 impl Repository {
@@ -70,7 +73,8 @@ impl Repository {
     }
 
     fn new(place: &str, store: Arc<dyn Store>) -> Repository {
-        Repository { place: place.to_owned(), store, locked_file: None, lease: None, is_full: AtomicBool::new(false) }
+        let (is_full, has_failed) = Default::default();
+        Repository { place: place.to_owned(), store, locked_file: None, lease: None, is_full, has_failed }
     }
 
     /// A view of the repository that lists the files written to it, but does not store them.
@@ -113,6 +117,11 @@ impl Repository {
         self.is_full.load(Relaxed)
     }
 
+    /// Whether a file could not be written or deleted.
+    pub fn has_failed(&self) -> bool {
+        self.has_failed.load(Relaxed)
+    }
+
     fn note_if_full<T>(&self, result: io::Result<T>) -> io::Result<T> {
         result.inspect_err(|error| _ = self.is_full.fetch_or(error.kind() == ErrorKind::StorageFull, Relaxed))
     }
@@ -120,6 +129,7 @@ impl Repository {
     /// Changes a file, unless this run has lost its lease.
     fn change(&self, action: &str, name: &str, change: impl FnOnce() -> io::Result<()>) -> Result<(), String> {
         let changed = self.lease.iter().try_for_each(Lease::check).and_then(|()| change());
+        self.has_failed.fetch_or(changed.is_err(), Relaxed);
         self.note_if_full(changed).map_err(|error| self.failed(action, name, &error))
     }
 
@@ -149,8 +159,11 @@ impl Repository {
     }
 
     /// Reads a file, and checks its size and its hash.
-    pub fn get(&self, Needed { name, hash: expected, bytes: size }: &Needed<'_>) -> Result<Bytes, ReadError> {
-        let bytes = self.read(name, *size)?;
+    pub fn get(&self, Needed { name, hash: expected, bytes: size, embedded }: &Needed<'_>) -> Result<Bytes, ReadError> {
+        let bytes = match embedded {
+            Some(text) => STANDARD.decode(text).unwrap_or_default().into(),
+            None => self.read(name, *size)?,
+        };
         let problem = match bytes.len() as u64 {
             length if length != *size => format!("it should end at offset {size}, but does not"),
             _ if hash(&bytes) != *expected => format!("it is damaged somewhere between the offsets 0 and {size}"),
@@ -160,7 +173,7 @@ impl Repository {
     }
 
     /// Checks that `data` lists every file of the manifest with the expected size.
-    pub fn check_files(&self, manifest: &Manifest, data: &BTreeMap<String, Stored>) -> Result<(), String> {
+    fn check_files(&self, manifest: &Manifest, data: &BTreeMap<String, Stored>) -> Result<(), String> {
         manifest.files().try_for_each(|Needed { name, bytes, .. }| match data.get(&name) {
             Some(stored) if stored.bytes == bytes => Ok(()),
             Some(stored) => {
@@ -209,9 +222,13 @@ impl Repository {
     }
 
     pub fn manifest(&self, folder: &str, id: &str) -> Result<Manifest, ReadError> {
-        let name = manifest_name(folder, id);
-        let bytes = self.read(&name, MANIFEST_BYTES_MAX)?;
-        Manifest::decode(&bytes).map_err(|problem| ReadError::Damaged(self.failed("read", &name, &problem)))
+        self.decode(&manifest_name(folder, id), Manifest::decode)
+    }
+
+    /// Reads a [sealed](super::manifest::seal) file.
+    pub fn decode<T>(&self, name: &str, decode: fn(&[u8]) -> Result<T, String>) -> Result<T, ReadError> {
+        let bytes = self.read(name, MANIFEST_BYTES_MAX)?;
+        decode(&bytes).map_err(|problem| ReadError::Damaged(self.failed("read", name, &problem)))
     }
 
     /// The manifest of a complete backup, or its copy if it is damaged.
@@ -227,6 +244,17 @@ impl Repository {
 
     pub fn save(&self, folder: &str, manifest: &Manifest) -> Result<(), String> {
         self.put(&manifest_name(folder, &manifest.id), manifest.encode()?)
+    }
+
+    /// Makes a backup complete. Its progress file must exist, or a crash could leave a copy that looks like a loss.
+    pub fn publish(&self, manifest: &Manifest) -> Result<(), String> {
+        self.save(COPIES, manifest)?;
+        self.check_files(manifest, &self.list(DATA)?)?;
+        self.save(BACKUPS, manifest)
+    }
+
+    pub fn delete_progress_files(&self) -> Result<(), String> {
+        self.ids(UNFINISHED)?.iter().try_for_each(|id| self.delete(&manifest_name(UNFINISHED, id)))
     }
 }
 

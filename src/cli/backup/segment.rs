@@ -6,13 +6,19 @@ use super::repository::Repository;
 use crate::command::rdb::file_reader::{FileReader, Item};
 use crate::command::rdb::file_writer::FileWriter;
 use crate::command::rdb::record::Record;
+use crate::command::rdb::spool::temporary_file;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use lz4_flex::frame::{BlockSize, FrameDecoder, FrameEncoder, FrameInfo};
-use std::io::{self, BufRead, Cursor, Read, Write};
+use std::io::{self, BufRead, Cursor, Read, Seek, Write};
 
 /// A segment ends at the next token once its records, or its index, have this size.
 const DATA_BYTES_MAX: usize = 16 << 20;
 const INDEX_BYTES_MAX: usize = 2 << 20;
+
+/// A larger record waits in a temporary file while it is copied from one segment to another.
+const ENCODED_BYTES_MAX: u64 = 1 << 20;
 
 type Decoder = FrameDecoder<Cursor<Bytes>>;
 
@@ -91,12 +97,19 @@ impl SegmentWriter {
         !self.chunks.is_empty() || self.data.out.len() >= DATA_BYTES_MAX || self.index.len() >= INDEX_BYTES_MAX
     }
 
-    /// Stores the segment, unless it is empty.
-    pub fn store(self, repository: &Repository, backup: &str) -> Result<Option<Segment>, String> {
+    /// Stores the segment, unless it is empty. Its files are embedded in the result if they have at most
+    /// `embedded_bytes_max` together.
+    pub fn store(
+        self,
+        repository: &Repository,
+        backup: &str,
+        embedded_bytes_max: usize,
+    ) -> Result<Option<Segment>, String> {
         if self.index.is_empty() {
             return Ok(None);
         }
         let (data, index) = (compress(self.data.finish())?, compress(self.index)?);
+        let is_embedded = data.len() + index.len() <= embedded_bytes_max;
         let segment = Segment {
             backup: backup.to_owned(),
             data_hash: hash(&data),
@@ -106,9 +119,13 @@ impl SegmentWriter {
             keys: self.keys,
             deleted: self.deleted,
             chunks: self.chunks,
+            embedded_data: is_embedded.then(|| STANDARD.encode(&data)),
+            embedded_index: is_embedded.then(|| STANDARD.encode(&index)),
         };
-        repository.put(&segment.data().name, data)?;
-        repository.put(&segment.index().name, index)?;
+        if !is_embedded {
+            repository.put(&segment.data().name, data)?;
+            repository.put(&segment.index().name, index)?;
+        }
         Ok(Some(segment))
     }
 }
@@ -124,11 +141,29 @@ fn decoder(repository: &Repository, file: &Needed<'_>) -> Result<Decoder, String
     Ok(FrameDecoder::new(Cursor::new(repository.get(file)?)))
 }
 
+impl<'a> Data<'a> {
+    fn open(repository: &'a Repository, segment: &'a Segment) -> Result<Data<'a>, String> {
+        let mut files: Vec<_> = segment.data_files().collect();
+        Ok(Data { repository, current: decoder(repository, &files.remove(0))?, later: files.into_iter() })
+    }
+
+    /// Takes the next bytes.
+    fn take_encoded(&mut self, length: u64) -> io::Result<Box<dyn Read>> {
+        if length <= ENCODED_BYTES_MAX {
+            let mut bytes = vec![0; length as usize];
+            self.read_exact(&mut bytes)?;
+            return Ok(Box::new(Cursor::new(bytes)));
+        }
+        let mut file = temporary_file()?;
+        io::copy(&mut self.take(length), &mut file)?;
+        file.rewind()?;
+        Ok(Box::new(file))
+    }
+}
+
 pub fn open_data<'a>(repository: &'a Repository, segment: &'a Segment) -> Result<FileReader<Data<'a>>, String> {
-    let mut files: Vec<_> = segment.data_files().collect();
-    let first = files.remove(0);
-    let data = Data { repository, current: decoder(repository, &first)?, later: files.into_iter() };
-    FileReader::open(data).map_err(|error| repository.failed("read", &first.name, &error))
+    let data = Data::open(repository, segment)?;
+    FileReader::open(data).map_err(|error| repository.failed("read", &segment.data().name, &error))
 }
 
 impl BufRead for Data<'_> {
@@ -158,8 +193,19 @@ pub struct Entry {
     pub key: Key,
     /// `None` if the key was deleted.
     pub digest: Option<Digest>,
-    /// `None` if the key was deleted, or if only the index is read.
-    pub record: Option<Record>,
+    /// `None` if the key was deleted, and unless [`Contents::Records`] are read.
+    pub record: Option<Box<Record>>,
+    /// `None` if the key was deleted, and unless [`Contents::Encoded`] is read.
+    pub encoded: Option<Box<dyn Read>>,
+}
+
+/// What the entries of a reader hold besides their keys and digests.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Contents {
+    Nothing,
+    Records,
+    /// The bytes of the records, which another segment can take as they are.
+    Encoded,
 }
 
 /// A segment whose hashes have been checked.
@@ -168,6 +214,8 @@ pub struct SegmentReader<'a> {
     segment: &'a Segment,
     index: Decoder,
     data: Option<FileReader<Data<'a>>>,
+    /// A second reader of the RDB file, and its offset. Only decoding a record shows where its bytes end.
+    encoded: Option<(Data<'a>, u64)>,
     /// The numbers of live and deleted keys read so far.
     counts: (u64, u64),
 }
@@ -176,13 +224,19 @@ impl<'a> SegmentReader<'a> {
     pub fn open(
         repository: &'a Repository,
         segment: &'a Segment,
-        reads_data: bool,
+        contents: Contents,
     ) -> Result<SegmentReader<'a>, String> {
+        let encoded = || {
+            let (mut data, start) = (Data::open(repository, segment)?, SegmentWriter::new(0).data.out.len() as u64);
+            data.take_encoded(start).map_err(|error| repository.failed("read", &segment.data().name, &error))?;
+            Ok::<_, String>((data, start))
+        };
         Ok(SegmentReader {
             repository,
             segment,
             index: decoder(repository, &segment.index())?,
-            data: reads_data.then(|| open_data(repository, segment)).transpose()?,
+            data: (contents != Contents::Nothing).then(|| open_data(repository, segment)).transpose()?,
+            encoded: (contents == Contents::Encoded).then(encoded).transpose()?,
             counts: (0, 0),
         })
     }
@@ -203,7 +257,12 @@ impl<'a> SegmentReader<'a> {
         };
         *if digest.is_some() { &mut self.counts.0 } else { &mut self.counts.1 } += 1;
         let record = if digest.is_some() { self.record(Some(&key))? } else { None };
-        Ok(Some(Entry { key, digest, record }))
+        let (Some((encoded, start)), Some(data), Some(_)) = (&mut self.encoded, &self.data, digest) else {
+            return Ok(Some(Entry { key, digest, record: record.map(Box::new), encoded: None }));
+        };
+        let taken = encoded.take_encoded(data.offset() - std::mem::replace(start, data.offset()));
+        let encoded = taken.map_err(|error| repository.failed("copy a record of", &segment.data().name, &error))?;
+        Ok(Some(Entry { key, digest, record: None, encoded: Some(encoded) }))
     }
 
     /// Reads the record of a key, or the end of the file.

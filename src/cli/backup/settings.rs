@@ -8,6 +8,7 @@ use crate::domain::key::DATABASES;
 use crate::resp::reply::Reply;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 
 /// The rules that clear a user. `reset` would also add `sanitize-payload`.
 const RESET: [&str; 5] = ["resetpass", "resetkeys", "resetchannels", "clearselectors", "-@all"];
@@ -31,10 +32,14 @@ pub fn read(cluster: &mut Cluster) -> Result<Settings, String> {
     })
 }
 
+/// The sources of the function libraries.
+pub fn libraries(settings: &Settings) -> Result<Vec<Bytes>, String> {
+    let sources = settings.functions.iter().map(|text| STANDARD.decode(text).map(Bytes::from));
+    sources.collect::<Result<_, _>>().map_err(|error| format!("a function library in the manifest is damaged: {error}"))
+}
+
 pub fn restore_functions(loader: &mut Loader, settings: &Settings) -> Result<(), String> {
-    let source =
-        |text| STANDARD.decode(text).map_err(|error| format!("a function library in the manifest is damaged: {error}"));
-    settings.functions.iter().try_for_each(|text| loader.add_library(&source(text)?.into()))
+    libraries(settings)?.iter().try_for_each(|source| loader.add_library(source))
 }
 
 /// Restores the users. Unless `overwrites` is set, it only adds missing users and replaces a `default` user that has no

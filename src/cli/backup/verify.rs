@@ -3,11 +3,12 @@
 //! It takes no lock, because a mark can at worst make a backup store more than it had to.
 
 use super::damage::Damage;
+use super::journal::Reader;
 use super::manifest::{Manifest, Part, Segment};
-use super::merge::Merge;
+use super::merge::{Merge, Reading};
 use super::names::{BACKUPS, DAMAGED, DATA};
 use super::repository::{ReadError, Repository};
-use super::segment::SegmentReader;
+use super::segment::{Contents, SegmentReader};
 use crate::cli::arguments::text;
 use crate::cli::progress::{Progress, Summary, notice, seconds};
 use clap::ArgMatches;
@@ -22,6 +23,8 @@ struct Verifier<'a> {
     intact: BTreeSet<Segment>,
     damaged: BTreeSet<Segment>,
     problems: Vec<String>,
+    /// The number of intact increments.
+    increments: u64,
 }
 
 /// Runs the subcommand. It continues after damage, so that the operator learns which backups are still intact.
@@ -32,8 +35,14 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
         ids = ids.split_off(ids.len() - 1);
     }
     let progress = Progress::new("verifying", repository.list(DATA)?.values().map(|stored| stored.bytes).sum());
-    let mut verifier =
-        Verifier { repository, progress, intact: BTreeSet::new(), damaged: BTreeSet::new(), problems: Vec::new() };
+    let mut verifier = Verifier {
+        repository,
+        progress,
+        intact: BTreeSet::new(),
+        damaged: BTreeSet::new(),
+        problems: Vec::new(),
+        increments: 0,
+    };
     let mut failed = Vec::new();
     for id in &ids {
         if !verifier.check_backup(id)? {
@@ -52,11 +61,15 @@ pub fn run(options: &ArgMatches) -> Result<Summary, String> {
     let sum = |figure: fn(&Segment) -> u64| verifier.intact.iter().map(figure).sum::<u64>();
     let (keys, bytes) = (sum(|segment| segment.keys), sum(Segment::bytes));
     let (backups, files, seconds) = (ids.len(), sum(|segment| segment.files().count() as u64), seconds(started));
-    let text =
+    let mut text =
         format!("Verified {backups} backups in {seconds} s: {files} files with {keys} keys and {}.", HumanBytes(bytes));
+    let increments = verifier.increments;
+    if increments > 0 {
+        text += &format!(" The {increments} increments that follow them are intact too.");
+    }
     Ok(Summary {
         text,
-        fields: json!({"backups": backups, "files": files, "keys": keys, "bytes": bytes, "seconds": seconds}),
+        fields: json!({"backups": backups, "increments": increments, "files": files, "keys": keys, "bytes": bytes, "seconds": seconds}),
         status: 0,
     })
 }
@@ -78,15 +91,43 @@ impl Verifier<'_> {
             is_intact &= part.segments.iter().all(|segment| self.intact.contains(segment))
                 && self.check_count(&manifest, part)?;
         }
-        Ok(is_intact)
+        Ok((manifest.interval_ms.is_none() || self.check_journal(id)?) && is_intact)
+    }
+
+    /// Returns whether the increments that follow a backup are intact. Those after a damaged one are of no use.
+    fn check_journal(&mut self, id: &str) -> Result<bool, String> {
+        let mut reader = Reader::after(self.repository, id)?;
+        let problems = loop {
+            let increment = match reader.next() {
+                Ok(Some(increment)) => increment,
+                Ok(None) => return Ok(true),
+                Err(ReadError::Damaged(error)) => break vec![error],
+                Err(ReadError::Unavailable(error)) => return Err(error),
+            };
+            let problems: Vec<_> = increment.segments().map(|one| self.problems_of(one)).collect::<Result<_, _>>()?;
+            if problems.iter().any(|found| !found.is_empty()) {
+                break problems.concat();
+            }
+            self.increments += 1;
+        };
+        self.problems.extend(problems);
+        Ok(false)
     }
 
     fn check_segment(&mut self, segment: &Segment) -> Result<(), String> {
         if self.intact.contains(segment) || self.damaged.contains(segment) {
             return Ok(());
         }
+        let mut problems = self.problems_of(segment)?;
+        if problems.is_empty() { &mut self.intact } else { &mut self.damaged }.insert(segment.clone());
+        self.problems.append(&mut problems);
+        self.progress.add(segment.keys, segment.bytes(), segment.bytes());
+        Ok(())
+    }
+
+    fn problems_of(&self, segment: &Segment) -> Result<Vec<String>, String> {
         let decode = || -> Result<(), String> {
-            let mut reader = SegmentReader::open(self.repository, segment, true)?;
+            let mut reader = SegmentReader::open(self.repository, segment, Contents::Records)?;
             while reader.next_entry()?.is_some() {}
             Ok(())
         };
@@ -98,18 +139,12 @@ impl Verifier<'_> {
                 problems.extend(decode().err());
             }
         }
-        if problems.is_empty() { &mut self.intact } else { &mut self.damaged }.insert(segment.clone());
-        self.problems.append(&mut problems);
-        self.progress.add(segment.keys, segment.bytes(), segment.bytes());
-        Ok(())
+        Ok(problems)
     }
 
     /// Returns whether a part has as many keys as its manifest says.
     fn check_count(&mut self, manifest: &Manifest, part: &Part) -> Result<bool, String> {
-        let (mut entries, mut keys) = (Merge::new(self.repository, &part.segments), 0);
-        while entries.next_entry()?.is_some() {
-            keys += 1;
-        }
+        let keys = Merge::new(self.repository, &part.segments, Reading::INDEXES).count_live()?;
         if keys != part.keys {
             self.problems.push(format!(
                 "slot range {} of database {} has {keys} keys, but the manifest of {} says {}",

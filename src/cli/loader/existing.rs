@@ -10,14 +10,28 @@ use bytes::Bytes;
 use std::hash::Hash;
 use xxhash_rust::xxh3::Xxh3;
 
+/// Whether a key may have more siblings than its record.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Siblings {
+    AtLeast,
+    Exactly,
+}
+
 /// Returns for each record whether the cluster has its value, its deadlines and its siblings.
-pub fn are_present(cluster: &mut Cluster, database: u8, records: &[&Record]) -> Result<Vec<bool>, String> {
+pub fn are_present(
+    cluster: &mut Cluster,
+    database: u8,
+    records: &[&Record],
+    rule: Siblings,
+) -> Result<Vec<bool>, String> {
     let keys: Vec<Bytes> = records.iter().map(|record| record.key.clone()).collect();
     let (clock, mut results) = (cluster.clock, Vec::with_capacity(records.len()));
     cluster.read_each(database, &keys, true, &mut |present| {
         let (wanted, soon) = (records[results.len()], clock.now_ms() + TOLERANCE_MS);
         let has_value = fingerprint(wanted, soon)? == fingerprint(&present.record, soon)?;
-        results.push(has_value && siblings(wanted, soon).is_subset(&siblings(&present.record, soon)));
+        let (wanted, present) = (siblings(wanted, soon), siblings(&present.record, soon));
+        results
+            .push(has_value && if rule == Siblings::Exactly { wanted == present } else { wanted.is_subset(&present) });
         Ok(())
     })?;
     Ok(results)

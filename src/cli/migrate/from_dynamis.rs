@@ -5,13 +5,11 @@ use super::ends::{SHORT_WAIT, SourceEnd};
 use super::listener::Shared;
 use crate::cli::cluster::Cluster;
 use crate::cli::connection::Endpoint;
+use crate::cli::feed::{CALM, Status};
 use crate::cli::pace::Pace;
 use crate::cli::side::{Side, index};
 use bytes::Bytes;
 use std::time::{Duration, Instant};
-
-/// While a node fails, changes are reported as missed once a second. A pass starts when that has stopped for this long.
-const CALM: Duration = Duration::from_millis(1500);
 
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -38,21 +36,19 @@ impl FromDynamis {
     }
 
     /// Sends a `DYN.CHANGES` request, and notes the changes. Returns whether they are complete.
-    fn poll(&mut self, request: &[&str]) -> Result<bool, String> {
+    fn poll(&mut self, catches_up: bool) -> Result<bool, String> {
         let previous = self.polled_at.replace(Instant::now());
-        let reply = self.feed.call(0, request)?;
-        let [status, listed] = reply.items() else { return Err("the reply to DYN.CHANGES is malformed".to_owned()) };
+        let (status, listed) = self.feed.changes(catches_up)?;
         let (selection, mut changes) = (&self.shared.selection, self.shared.changes.lock());
-        if status.to_text() == "missed" {
+        if status == Status::Missed {
             (changes.needs_pass, self.missed_at) = (true, previous.map(|_| Instant::now()));
         }
-        for pair in listed.items().chunks_exact(2) {
-            let (database, key) = (pair[0].integer().unsigned_abs(), pair[1].bulk());
+        for (database, key) in listed.into_iter().map(|(database, key)| (u64::from(database), key)) {
             if selection.target(database).is_some() && selection.matches(&key) {
                 changes.add(database, key, previous.unwrap_or_else(Instant::now));
             }
         }
-        Ok(status.to_text() == "complete")
+        Ok(status == Status::Complete)
     }
 }
 
@@ -62,7 +58,7 @@ impl SourceEnd for FromDynamis {
     }
 
     fn watch(&mut self) -> Result<(), String> {
-        self.poll(&["DYN.CHANGES"]).map(drop)
+        self.poll(false).map(drop)
     }
 
     fn is_connected(&self) -> bool {
@@ -74,7 +70,7 @@ impl SourceEnd for FromDynamis {
     }
 
     fn catch_up(&mut self) -> Result<bool, String> {
-        self.poll(&["DYN.CHANGES", "COMPLETE"])
+        self.poll(true)
     }
 
     /// A read can see a write that has not ended, and so has no report yet.
