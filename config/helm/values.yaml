@@ -87,6 +87,10 @@ backup:
   repository: ""
   # An existing Secret with the AWS_* variables. Empty means the release's name followed by "-backup".
   secretName: ""
+  # If this is not 0, a Deployment replaces the CronJob, and saves the changes at this interval. It keeps every moment of the
+  # period keepFor, and "keep" daily backups before it.
+  followSeconds: 0
+  keepFor: 7d
   # In UTC. DynamisBackupOld in config/alerts.yml expects a backup at least every 26 hours.
   schedule: "0 3 * * *"
   # A job is stopped after this time, because a stuck one would suppress all later ones.

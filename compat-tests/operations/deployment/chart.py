@@ -3,6 +3,7 @@
 import os
 import re
 import shutil
+import signal
 import subprocess
 import tempfile
 from contextlib import closing
@@ -50,8 +51,8 @@ def relocate(words, places):
     return [re.sub(pattern, lambda path: str(places[path[0]]), word) for word in words]
 
 
-def check_all_options(binary, objects):
-    """Runs the pods and the backup job of the release "shop" with zones, with TLS only, and while the secret is being replaced."""
+def check_all_options(binary, objects, follower):
+    """Runs the pods and both kinds of backup of the release "shop" with zones, with TLS only, and while the secret is being replaced."""
     nodes = objects["StatefulSet"]["spec"]["template"]["spec"]
     job = objects["CronJob"]["spec"]["jobTemplate"]["spec"]["template"]["spec"]
     [container], [backup] = nodes["containers"], job["containers"]
@@ -101,7 +102,14 @@ def check_all_options(binary, objects):
         wait_until("Sentinel returns a name and a TLS port", lambda: ".shop-nodes.store.svc\n6380" in ask(2, *question, port=26379))
         listening = {int(line.split()[3].rsplit(":", 1)[1]) for line in run(*lab.command(0, ["ss", "-Hltn"])).splitlines()}
         assert listening == {port["containerPort"] for port in container["ports"]}, listening
-        run(*lab.command(0, relocate(command(backup, {}), places | mount_secret(job, secrets, lab.folder / "job"))))
+        places |= mount_secret(job, secrets, lab.folder / "job")
+        run(*lab.command(0, relocate(command(backup, {}), places)))
+        following = subprocess.Popen(lab.command(0, relocate(command(follower["containers"][0], {}), places)), start_new_session=True)
+        try:
+            wait_until("the Deployment saves an increment", lambda: any((lab.folder / "bucket").glob("backups/*.increment.toml")))
+        finally:
+            os.killpg(following.pid, signal.SIGKILL)
+            following.wait()
 
 
 def check(binary):
@@ -112,7 +120,8 @@ def check(binary):
         return
     helm = str(programs / "helm")
     everything = ["--values", ALL_OPTIONS, "--set=monitoring.podMonitor=true", f"--set-file=monitoring.rules={CONFIG}/alerts.yml"]
-    for options in ([], everything):
+    following = [*everything, "--set=backup.followSeconds=1"]
+    for options in ([], everything, following):
         subprocess.run([helm, "lint", "--strict", "--quiet", CHART, *options], check=True)
     for mistake in ("replicas=2", "replicaCount=5", "tls.enabled=true", "backup.repository=/backups"):
         done = subprocess.run([helm, "template", CHART, "--set", mistake], capture_output=True, text=True, check=False)
@@ -126,5 +135,7 @@ def check(binary):
     pods = objects["StatefulSet"]["spec"]["template"]
     separation = {"topologyKey": "kubernetes.io/hostname", "labelSelector": {"matchLabels": pods["metadata"]["labels"]}}
     assert pods["spec"]["affinity"]["podAntiAffinity"] == {"requiredDuringSchedulingIgnoredDuringExecution": [separation]}
-    check_all_options(binary, objects)
+    others = {part["kind"]: part for part in yaml.safe_load_all(run(helm, "template", "shop", CHART, "--namespace=store", *following))}
+    assert "CronJob" not in others, "two backups would compete for the repository"
+    check_all_options(binary, objects, others["Deployment"]["spec"]["template"]["spec"])
     print("== helm: the manifests are current, and pods and backups work with TLS and zones", flush=True)
