@@ -1,5 +1,6 @@
 """Continuous backups, restores to a point in time, and the feed of changes."""
 
+import itertools
 import json
 import os
 import time
@@ -148,7 +149,9 @@ def undo(stage: Stage) -> None:
     first_id = manage(stage, "list").summary()["backups"][0]["id"]
     lines = stage.run(*command_for(cluster, feed.replace(" ID", f" {first_id}").replace(" --follow", ""), None)).splitlines()
     changes = [(line["key"], line.get("value")) for line in map(json.loads, lines)]
-    assert [value for key, value in changes if key == "litter"] == ["1", None], changes
+    # A write that is reported just after a snapshot is also in the next increment.
+    states = [value for key, value in changes if key == "litter"]
+    assert [state for state, _ in itertools.groupby(states)] == ["1", None], states
     assert ({"base64": "/w=="}, {"base64": "/g=="}) in changes
 
 
