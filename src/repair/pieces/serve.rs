@@ -13,7 +13,8 @@ use crate::runtime::env::spawn_blocking;
 use crate::runtime::throttle::task::Task;
 use std::sync::Arc;
 
-/// Each piece costs a round trip, so those for another region are this many times as large if a client may be waiting.
+/// While a node is down, clients may wait for a transfer to another region. Each piece costs a round trip, so they are then
+/// this many times as large.
 const DISTANT_PIECE_FACTOR: usize = 8;
 
 /// Returns the response, or `None` if the request has failed.
@@ -26,7 +27,9 @@ pub async fn serve(replica: &Arc<Replica>, view: &View, from: NodeId, request: P
         }
         PiecesRequest::Read { loan, prefix, offset, is_throttled } => {
             let snapshot = replica.loans.get(loan)?;
-            let is_urgent = !is_throttled && view.node_of(&from).is_some_and(|node| node.is_distant);
+            let is_urgent = !is_throttled
+                && view.node_of(&from).is_some_and(|node| node.is_distant)
+                && view.nodes.iter().any(|node| !node.is_reachable());
             let bytes_max = whole_bytes_max() * if is_urgent { DISTANT_PIECE_FACTOR } else { 1 };
             let body = spawn_blocking(move || Some(snapshot.piece_within(&prefix, offset, bytes_max)?.encode()))
                 .await
