@@ -40,7 +40,7 @@ const ENTRY_BYTES: u64 = 300;
 /// A smaller segment is stored inside the file of its increment.
 const EMBEDDED_BYTES_MAX: usize = 1 << 20;
 
-/// How often the cluster is told of the progress. Every node saves that on its disk.
+/// How often the follower reports its progress. Every node saves each report on its disk.
 const REPORT_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Reading the settings takes at most one part in this many of the time.
