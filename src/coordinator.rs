@@ -42,7 +42,8 @@
 //!   progress for `request-timeout-ms`. The executor of a blocking pop waits until the client's node has logged the
 //!   elements, with the same time limit as for a lock.
 //! - A node that lacks a majority waits for twice `request-timeout-ms`, unless a peer confirms a network partition.
-//! - A draft waits for its log for 200 ms, or for up to 1.2 s if the disk has blocked its own thread.
+//! - A draft waits for its note for about a second, and for the note's fsync as long as for a lock. A voter waits for a second
+//!   vote for 50 ms plus three round trips, and then finishes the draft itself.
 //! - A comparison after a restart waits for a silent node for half of `request-timeout-ms`.
 //! - A reply waits for a silent holder of a [read lease](read_leases) for 110 ms plus about three round trips, and for up to
 //!   1.1 s just after this node has started or joined.
@@ -53,6 +54,7 @@
 
 pub mod previous_release;
 pub mod caller;
+pub mod draft;
 pub mod request;
 pub mod first_homes;
 pub mod backlog;
@@ -211,6 +213,8 @@ pub struct Coordinator {
     shared_batches: SharedBatches,
     busy_keys: BusyKeys,
     draft_queue: DraftQueue,
+    /// Votes on the drafts of other nodes.
+    voter: Arc<draft::voter::Voter>,
     /// The keys that transactions hold.
     pub locks: Arc<Locks>,
     /// The journal of popped elements that are on their way to clients.
@@ -287,6 +291,7 @@ impl Coordinator {
             shared_batches: SharedBatches::default(),
             busy_keys: BusyKeys::default(),
             draft_queue: DraftQueue::default(),
+            voter: draft::voter::Voter::new(participant.clone(), forwards.clone()),
             locks: participant.locks.clone(),
             write_gate: participant.write_gate.clone(),
             deliveries: Deliveries::new(peers.clone(), replica.clone(), participant.clone(), run_write(own.clone())),
@@ -336,8 +341,8 @@ impl Coordinator {
             self.participant.lift_bars(),
             self.participant.keep_comparing(),
             self.participant.settle_lost_drafts(),
-            self.locks.drafts.log.maintain(),
-            self.draft_queue.watch(),
+            self.participant.log_queue.watch(),
+            self.voter.watch(),
             self.participant.read_leases.keep_renewing(),
             self.pubsub.repeat_announcements(),
             self.pubsub.report_missed(),

@@ -13,6 +13,7 @@ pub mod standing;
 pub mod first_home;
 pub mod ledger;
 pub mod plain_write;
+pub mod draft;
 pub mod settled_pops;
 pub mod lock_table;
 pub mod transaction;

@@ -143,7 +143,7 @@ impl Node {
         self.server.coordinator.stop_drafting();
         let (replica, data_dir) = (self.replica, self.data_dir);
         let stability = self.coordinator.stability().clone();
-        let drafts = self.coordinator.locks.drafts.clone();
+
         let stopped = spawn_blocking(move || {
             stability.save_positions(&data_dir);
             replica.stop_acking_hints();
@@ -162,14 +162,7 @@ impl Node {
                 );
                 return;
             }
-            if let Err(error) = drafts.log.sync() {
-                tracing::error!(
-                    %error,
-                    "could not record the writes that were in flight; the next start will recover as after a crash; \
-                     check this node's disk"
-                );
-                return;
-            }
+
             replica.store().stop();
             // Give up the unused lease. Otherwise, the next incarnation's timestamps would start ahead of real time.
             if let Err(error) = data_dir.write_lease(replica.clock.end()) {

@@ -58,7 +58,6 @@ mod migrate;
 pub mod memory;
 pub mod open_files;
 pub mod data_dir;
-pub mod slot_file;
 pub mod reopen;
 pub mod stats;
 pub mod open;

@@ -16,7 +16,7 @@ pub const HISTORIES: &[(Mutation, History)] = &[
     (Mutation::WriteIgnoresDraft, a_sibling_is_added_during_a_draft),
     (Mutation::DraftInDoubtRetried, the_only_acceptance_is_lost),
     (Mutation::AbandonedDraftKeepsActor, an_abandoned_draft_returns_after_a_later_write),
-    (Mutation::DraftsNotLogged, || a_drafter_is_killed_and_returns_without_its_voter(false)),
+    (Mutation::LoggedDraftsForgotten, || a_drafter_is_killed_and_returns_without_its_voter(false)),
     (Mutation::LostVotesNotSynced, || a_drafter_is_killed_and_returns_without_its_voter(true)),
 ];
 

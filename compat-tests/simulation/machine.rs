@@ -211,7 +211,7 @@ impl Machine {
     /// Replaces the volume. The node must be down.
     pub fn restore(&self, snapshot: &Snapshot) {
         self.disk.copy_from(&snapshot.disk);
-        self.host.synced_slots.lock().clear();
+
         self.host.reboot();
         self.files().for_each(|file| std::fs::remove_file(file.path()).expect("the file can be removed"));
         for (name, bytes) in &snapshot.files {
@@ -234,13 +234,9 @@ impl Machine {
         self.life.borrow().upgrade()
     }
 
-    /// Reboots the machine. The one file that a node does not fsync after each write returns to its last fsync.
+    /// Reboots the machine.
     pub fn reboot(&self) {
         self.host.reboot();
-        let path = self.dir.path().join("drafts");
-        if path.exists() {
-            std::fs::write(path, &*self.host.synced_slots.lock()).expect("the file is writable");
-        }
     }
 
     /// Asks the node to shut down.

@@ -10,9 +10,9 @@ use dynamis::domain::key::StorageKey;
 
 /// Mutations, each with a history that detects it.
 pub const HISTORIES: &[(Mutation, History)] = &[
-    (Mutation::ProposalBaseUnchecked, the_first_home_has_missed_a_lock),
+    (Mutation::DraftBaseUnchecked, the_first_home_has_missed_a_lock),
     (Mutation::VotesWithoutAcceptance, the_first_home_has_missed_a_lock),
-    (Mutation::ProposalBaseUnchecked, the_first_home_has_missed_an_undeclared_key),
+    (Mutation::DraftBaseUnchecked, the_first_home_has_missed_an_undeclared_key),
     (Mutation::ConfirmsOtherCopy, a_reader_has_missed_a_write),
     (Mutation::ConfirmsLockedCopy, a_reader_asks_a_node_that_has_only_voted),
     (Mutation::ReadsIgnoreLoggedDraft, || read_after_early_reply(&["SET k new"], false)),

@@ -12,11 +12,11 @@ use crate::model_node::{Writes, summary, with_mutation};
 use dynamis::domain::causality::{Hlc, NodeTag};
 use dynamis::domain::fault_injection::Mutation;
 use dynamis::domain::key::StorageKey;
+use dynamis::dynamo::draft::proposer::{Draft, Event, Outcome, Poll};
+use dynamis::dynamo::draft::recovery::{Attempt, LostVote, Recovery, recovery};
+use dynamis::dynamo::draft::votes::{Effect, Vote, Votes};
+use dynamis::dynamo::draft::voting::{Obstacles, SecondOffer, Verdict, check_all};
 use dynamis::dynamo::plain_write::attempts::Limits;
-use dynamis::dynamo::plain_write::draft::{Draft, Event, Poll};
-use dynamis::dynamo::plain_write::lost_vote::{LostVote, Recovery, recovery};
-use dynamis::dynamo::plain_write::voting::{Obstacles, SecondOffer, Verdict, check_all};
-use dynamis::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::time::Duration;
 
@@ -196,6 +196,7 @@ impl OneRound {
                 is_written: key < state.written,
                 is_traceable: true,
                 has_mark: own[key] & DRAFT != 0,
+                is_checked: false,
                 collected: Hlc(0),
             })) {
                 Verdict::Reject(vote) => return vote,
@@ -233,11 +234,14 @@ impl OneRound {
         if let Event::Voted(voter, _) = event {
             state.stop_waiting(voter.into());
         }
-        if let Some(decision) = effects.decision {
+        if effects.voids {
+            return self.drive(state, Event::Voided(true));
+        }
+        if let Some(outcome) = effects.outcome {
             (1..3).for_each(|voter| state.stop_waiting(voter));
             (state.open, state.has_reoffered) = (None, false);
-            (state.is_lost, state.is_retried) = (effects.loses_vote, decision == Decision::Retry);
-            if decision == Decision::Commit {
+            (state.is_lost, state.is_retried) = (effects.loses_vote, outcome == Outcome::Void);
+            if outcome == Outcome::Committed {
                 state.store(0, state.written);
             }
         }
@@ -253,7 +257,10 @@ impl OneRound {
             let votes = Vec::from_iter(
                 responding.iter().map(|at| if is_stalled { Vote::Refused } else { self.vote(state, *at, true, keys) }),
             );
-            recovery(&votes, (2, state.is_wiped.into()), has_insisted)
+            recovery(
+                &votes,
+                Attempt { voters: 2, without_data: state.is_wiped.into(), is_checked: false, has_insisted },
+            )
         };
         let next = match decide(2, false) {
             Recovery::Insist => decide(written, true),
@@ -288,7 +295,8 @@ impl OneRound {
                 base: summary(state.base.unwrap()[key]).digest,
                 timestamp: Hlc(1),
                 holds_reads: true,
-                is_offered_again: true,
+                drafter: NodeTag(0),
+                is_stuck: false,
                 voters: [NodeTag(1), NodeTag(2)].into(),
             };
             vote.is_settled(&summary(state.copies[0][key]), (2 - absent.len(), &absent), Hlc(0))
@@ -303,7 +311,7 @@ impl OneRound {
                 state.base = Some(state.copies[0]);
                 state.offers.extend([1, 2].map(|to| Offer { to, is_second: false, is_awaited: true }));
                 state.open = Some(Draft::new(Effect::Computes, Votes::new(1..3)));
-                self.drive(&mut state, Event::Logged)?;
+                self.drive(&mut state, Event::Logged { has_voted: true })?;
             }
             Step::Deliver(offer) => {
                 state.offers.retain(|other| *other != offer);

@@ -18,17 +18,17 @@ use crate::model_node::{Node, SharedNode, Writes, group, recover, summary, with_
 use dynamis::domain::causality::{Hlc, NodeTag};
 use dynamis::domain::fault_injection::Mutation;
 use dynamis::domain::key::StorageKey;
+use dynamis::dynamo::draft::proposer::{Draft, Event, Outcome, Poll};
+use dynamis::dynamo::draft::recovery::LostVote;
+use dynamis::dynamo::draft::votes::{Effect, Vote, Votes};
+use dynamis::dynamo::draft::voting::{Obstacles, SecondOffer, Verdict, check_all, vote_of};
 use dynamis::dynamo::ledger::Ledger;
 use dynamis::dynamo::message::data::{Refusal, Response};
 use dynamis::dynamo::message::data_plane::RequestKind;
 use dynamis::dynamo::message::failover::{Fate, Report};
 use dynamis::dynamo::message::transaction::{GroupHeader, Record, RequestId};
 use dynamis::dynamo::plain_write::attempts::Limits;
-use dynamis::dynamo::plain_write::draft::{Draft, Event, Poll};
-use dynamis::dynamo::plain_write::lost_vote::LostVote;
 use dynamis::dynamo::plain_write::outstanding::{Effects, Forwarded, Outstanding};
-use dynamis::dynamo::plain_write::voting::{Obstacles, SecondOffer, Verdict, check_all, vote_of};
-use dynamis::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
 use stateright::{Checker, HasDiscoveries, Model, Property};
 use std::time::Duration;
 
@@ -189,7 +189,8 @@ impl State {
             base,
             timestamp: Hlc(1),
             holds_reads: true,
-            is_offered_again: false,
+            drafter: NodeTag(0),
+            is_stuck: false,
             voters: tags(holders).collect(),
         };
         let absent = Vec::from_iter(tags(self.compared.map(|has| !has)));
@@ -256,6 +257,7 @@ impl Takeover {
                 is_written: true,
                 is_traceable: true,
                 has_mark,
+                is_checked: false,
                 collected,
             };
             match check_all([key].into_iter()) {
@@ -278,7 +280,10 @@ impl Takeover {
     /// Passes an event to a node's draft, and performs the effects.
     fn drive(&self, state: &mut State, node: usize, event: Event<'_>) -> Option<()> {
         let draft = state.open[node].as_mut()?;
-        let effects = draft.step(event);
+        let mut effects = draft.step(event);
+        if effects.voids {
+            effects = draft.step(Event::Voided(true));
+        }
         let discards = self.has(Bug::DiscardsDraftInDoubt) && draft.votes().count(Vote::Pending) == 0;
         if effects.loses_vote && !self.has(Bug::ForgetsOwnVote) {
             state.lost = Some(HOMES.map(|at| draft.holders().any(|holder| usize::from(holder) == at)));
@@ -289,12 +294,12 @@ impl Takeover {
         if let Event::Voted(voter, _) = event {
             state.stop_waiting(node, voter.into());
         }
-        if let Some(decision) = effects.decision.or(discards.then_some(Decision::Retry)) {
+        if let Some(outcome) = effects.outcome.or(discards.then_some(Outcome::Void)) {
             (0..3).for_each(|voter| state.stop_waiting(node, voter));
             (state.open[node], state.is_retried[node], state.has_reoffered[node]) =
-                (None, decision == Decision::Retry, false);
-            self.end_draft(state, node, (decision != Decision::Abandon).then_some(decision == Decision::Commit));
-            if decision == Decision::Commit {
+                (None, outcome == Outcome::Void, false);
+            self.end_draft(state, node, (outcome != Outcome::Unknown).then_some(outcome == Outcome::Committed));
+            if outcome == Outcome::Committed {
                 state.store(node, node);
             }
         }
@@ -331,7 +336,7 @@ impl Takeover {
                     is_awaited: true,
                 }));
                 state.open[at] = Some(Draft::new(Effect::Computes, votes));
-                self.drive(&mut state, at, Event::Logged)?;
+                self.drive(&mut state, at, Event::Logged { has_voted: true })?;
             }
             Step::Deliver(offer) => {
                 state.offers.retain(|other| *other != offer);

@@ -145,7 +145,7 @@ impl Deliveries {
         let _ = deliveries
             .participant
             .pops_of
-            .set(Box::new(move |request| own.upgrade().map_or_else(Vec::new, |own| own.pops_of(request))));
+            .set(Box::new(move |groups| own.upgrade().map_or_else(Vec::new, |own| own.pops_of(groups))));
         deliveries
     }
 
@@ -174,15 +174,11 @@ impl Deliveries {
         }
     }
 
-    /// The pops that a request may commit, with their elements.
-    fn pops_of(&self, request: &Request) -> Vec<(Pop, Bytes)> {
-        let is_committed: &dyn Fn(GroupId) -> bool = match (request, request.proposed()) {
-            _ if is_broken(Mutation::PopsAreNotCopied) => return Vec::new(),
-            (_, Some((group, _))) => &move |id| id == group,
-            // A second offer does not name its group.
-            (Request::OfferAgain(offer), _) => &|id| id.executor == offer.drafter,
-            _ => return Vec::new(),
-        };
+    /// The pops of some groups, with their elements.
+    fn pops_of(&self, is_committed: &dyn Fn(GroupId) -> bool) -> Vec<(Pop, Bytes)> {
+        if is_broken(Mutation::PopsAreNotCopied) {
+            return Vec::new();
+        }
         let state = self.state.lock();
         let held = state
             .journal

@@ -2,12 +2,11 @@
 
 mod copies;
 
+use super::draft::gate::Keeper;
 use super::ledger::Ticket;
-use super::request::placement::homes;
-use super::request::voted::voter::{self, Trailer};
 use super::transaction::admission::Access;
 use super::transaction::calls::{frame_body, spawn_work};
-use super::transaction::participant::logged_drafts::vote_in;
+use super::transaction::participant::second_offers::vote_in;
 use super::{Caller, Coordinator, holds, previous_release};
 use crate::domain::causality::{NodeId, NodeTag};
 use crate::domain::key::Token;
@@ -17,6 +16,7 @@ use crate::dynamo::message::data_plane::{CONTROL, DATA, RequestKind};
 use crate::dynamo::message::exchange::ExchangeRequest;
 use crate::dynamo::message::failover::{self, take_trailer};
 use crate::dynamo::message::keys::{Count, KeysPage, KeysRequest, counts_body};
+use crate::dynamo::message::offers::Offers;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::message::pops::Pop;
 use crate::dynamo::message::probe::Probe;
@@ -25,8 +25,6 @@ use crate::dynamo::message::rebuild::RebuildRequest;
 use crate::dynamo::message::reconcile::ReconcileRequest;
 use crate::dynamo::message::transaction::{Request, Response, SecondOffers, decode, encode};
 use crate::dynamo::message::{data, forward};
-use crate::dynamo::quorum::draft::Vote;
-use crate::dynamo::transaction::receipt::{Receipt, Written};
 use crate::peer::handshake::Hello;
 use crate::peer::listener::{Responder, Service};
 use crate::repair::exchange::serve;
@@ -73,6 +71,9 @@ impl Service for PeerService {
             Some(RequestKind::EarlyOutcomes) => {
                 let early = forward::EarlyOutcomes::read(body.slice(2..));
                 warn_if_unreadable(from, early.map(|early| forwards.take_early(from.tag(), early)));
+            }
+            Some(RequestKind::SecondVote) => {
+                decode(rest).into_iter().for_each(|vote| coordinator.voter.second(from.tag(), vote))
             }
             Some(RequestKind::Pop) => decode(rest).into_iter().for_each(|message| deliveries.receive(message)),
             Some(RequestKind::Detour) => {
@@ -138,10 +139,7 @@ fn decline(kind: RequestKind, rest: &Bytes, answer: Responder) {
                 answer.send(refusals(requests.len()));
             }
         }
-        RequestKind::Draft => {
-            let count = read_requests(rest).map_or(0, |requests| voter::keys(&requests).count());
-            answer.send(refusals(count));
-        }
+
         RequestKind::Forward | RequestKind::LeasedRead | RequestKind::SharedForward => {
             if let Ok(operations) = forward::read_request(rest) {
                 let refused = vec![Outcome::Failed(Failure::NotHome); operations.len()];
@@ -183,19 +181,17 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
     use RequestKind as Kind;
     let (kind, mut body) = (Kind::from_byte(frame[1]).ok_or(Damaged::Malformed("kind of request"))?, frame.slice(2..));
     let (kind, in_place) = previous_release::translate(kind, &mut body)?;
-    let (kind, ticket, trailer) = match kind {
-        Kind::TaggedForward => (Kind::Forward, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
-        Kind::SharedForward => (kind, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
-        Kind::TaggedExecute => (Kind::Execute, Some(Ticket::take(from.tag(), &mut body)?), Trailer::default()),
-        Kind::RecordedDraft => (Kind::Draft, None, Trailer { records: take_trailer(&mut body)?, ..Trailer::default() }),
-        Kind::RenewingDraft => (Kind::Draft, None, take_trailer(&mut body)?),
-        Kind::LoggedDraft => {
-            let (records, cutoffs, are_logged) = take_trailer(&mut body)?;
-            (Kind::Draft, None, Trailer { records, cutoffs, are_logged })
+    let (kind, ticket, offers) = match kind {
+        Kind::TaggedForward => (Kind::Forward, Some(Ticket::take(from.tag(), &mut body)?), Offers::default()),
+        Kind::SharedForward => (kind, Some(Ticket::take(from.tag(), &mut body)?), Offers::default()),
+        Kind::TaggedExecute => (Kind::Execute, Some(Ticket::take(from.tag(), &mut body)?), Offers::default()),
+        Kind::Offers => (kind, None, take_trailer(&mut body)?),
+        Kind::Draft | Kind::RecordedDraft | Kind::RenewingDraft | Kind::LoggedDraft => {
+            (Kind::Offers, None, previous_release::take_offers(kind, &mut body)?)
         }
-        kind => (kind, None, Trailer::default()),
+        kind => (kind, None, Offers::default()),
     };
-    let writes = matches!(kind, Kind::Put | Kind::SloppyPut | Kind::Draft | Kind::Forward | Kind::SharedForward);
+    let writes = matches!(kind, Kind::Put | Kind::SloppyPut | Kind::Offers | Kind::Forward | Kind::SharedForward);
     let reads = matches!(
         kind,
         Kind::ReadOnly
@@ -214,7 +210,7 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         node.write_gate.note_writer(from.tag());
     }
     match kind {
-        Kind::Draft => voter::serve(node, from.tag(), read_requests(&body)?, trailer, answer),
+        Kind::Offers => serve_offers(&node, from.tag(), read_requests(&body)?, offers, answer),
         Kind::Failover => serve_failover(node, from, read(&body)?, answer),
         Kind::Put if in_place.is_some() => replicate(&node, read_requests(&body)?, true, answer),
         Kind::Put | Kind::ReadOnly | Kind::SloppyPut | Kind::SloppyRead => {
@@ -290,8 +286,12 @@ async fn serve_slow(
             let page = timeout(peers.request_timeout(), local_keys.list(request)).await;
             answer.send(page.ok().flatten().map(KeysPage::into_body).unwrap_or_default());
         }
-        // A lost draft may hold a write that the other node has acknowledged and then lost.
-        RequestKind::Rebuild if node.participant.has_lost_drafts() => answer.send(Vec::new()),
+        // An undecided draft may hold a write that the other node has acknowledged and then lost.
+        RequestKind::Rebuild
+            if node.participant.has_lost_drafts() || node.locks.drafts.has(Keeper::Peer(from.tag())) =>
+        {
+            answer.send(Vec::new())
+        }
         RequestKind::Rebuild => {
             let page = rebuild::serve(&peers.membership, replica.clone(), from, RebuildRequest::read(body)?).await;
             // An empty body is not a valid page, so the caller immediately tries another home node.
@@ -313,6 +313,21 @@ async fn serve_slow(
         _ => return Err(Damaged::Malformed("kind of request")),
     }
     Ok(())
+}
+
+fn serve_offers(
+    node: &Coordinator,
+    from: NodeTag,
+    requests: Vec<data::Request>,
+    mut offers: Offers,
+    answer: Responder,
+) {
+    if offers.terms.iter().any(|terms| terms.more_keys > 0) {
+        node.participant.barriers.commits.note_work_of(from);
+    }
+    // The elements precede the vote in the log, which makes them as durable as their pop.
+    offers.pops.drain(..).for_each(|(pop, elements)| node.deliveries.hold_copy(pop, elements));
+    node.voter.serve(from, requests, offers, answer);
 }
 
 /// Serves an encoded transaction request, and reports progress to the caller until the response is ready. A small one
@@ -347,16 +362,8 @@ fn serve_transaction(
         pops.into_iter().for_each(|(pop, elements)| coordinator.deliveries.hold_copy(pop, elements));
         match request {
             Request::Run(id, step) => spawn_work(async move { respond(coordinator.run_step(id, step).await) }),
-            Request::Offer(ref draft, true) if !draft.records.is_empty() && !draft.bases.is_empty() => {
-                let (forwards, id, records) = (coordinator.forwards.clone(), draft.id, draft.records.clone());
-                let view = coordinator.glance();
-                let homes = homes(&view, &draft.bases[0].0, 3).map(|node| view.node(node).tag).collect();
-                let respond = move |response: Response| {
-                    let is_accepted = response == Response::Voted(Vote::Accepted);
-                    respond(response);
-                    let receipt = Receipt::new(id, &[Written { homes, voters: 3, w: 2 }]);
-                    forwards.take_records(id.executor, records.iter().filter(|_| is_accepted), receipt.as_ref());
-                };
+            Request::OfferAgain(ref offer) | Request::OfferChecked(_, ref offer) => {
+                offer.offers.first().inspect(|first| coordinator.voter.stop_waiting(&first.write.key));
                 coordinator.participant.serve(request, Box::new(respond));
             }
             request => coordinator.participant.serve(request, Box::new(respond)),
@@ -397,8 +404,8 @@ fn serve_failover(node: Arc<Coordinator>, from: NodeId, request: failover::Reque
         failover::Request::ReofferUntil(..) if node.may_miss_reset(from.tag()) => answer.send(Vec::new()),
         failover::Request::ReofferUntil(offer, cutoff_ms) => {
             node.write_gate.note_writer(from.tag());
-            let offer = SecondOffers { drafter: from.tag(), offers: vec![*offer], reads: Vec::new(), cutoff_ms };
-            send_later(answer, async move { Some(encode(&vote_in(&node.participant.vote_again(offer).await))) });
+            let offer = SecondOffers { sender: from.tag(), offers: vec![*offer], reads: Vec::new(), cutoff_ms };
+            send_later(answer, async move { Some(encode(&vote_in(&node.participant.vote_again(offer, None).await))) });
         }
     }
 }

@@ -12,7 +12,9 @@
 use crate::domain::object::watch_version::WatchVersion;
 use crate::dynamo::message::data_plane::RequestKind;
 use crate::dynamo::message::failover::{put_trailer, take_trailer};
+use crate::dynamo::message::offers::{Offers, Terms};
 use crate::dynamo::message::pops::{Message, Pop};
+use crate::dynamo::message::transaction::Record;
 use crate::membership::Membership;
 use crate::peer::handshake::Level;
 use crate::peer::link::Link;
@@ -62,6 +64,32 @@ pub fn translate(kind: RequestKind, body: &mut Bytes) -> Result<(RequestKind, Op
         RequestKind::PutLocked => (RequestKind::Put, Some(InPlace { began_ms: None })),
         kind => (kind, None),
     })
+}
+
+/// Removes the trailer from a frame of offers in one of release 0.8's kinds, which has only plain writes and the drafter's vote.
+pub fn take_offers(kind: RequestKind, body: &mut Bytes) -> Result<Offers, Damaged> {
+    let (records, cutoffs, are_logged): (Vec<Arc<[Record]>>, Vec<Option<u64>>, Vec<bool>) = match kind {
+        RequestKind::RecordedDraft => (take_trailer(body)?, Vec::new(), Vec::new()),
+        RequestKind::RenewingDraft => take_trailer(body).map(|(records, cutoffs)| (records, cutoffs, Vec::new()))?,
+        RequestKind::LoggedDraft => take_trailer(body)?,
+        _ => Default::default(),
+    };
+    let terms = |(at, records)| {
+        let (cutoff_ms, may_acknowledge) = (cutoffs.get(at).copied().flatten(), are_logged.get(at) == Some(&true));
+        Terms { more_keys: 0, cutoff_ms, records, may_acknowledge }
+    };
+    Ok(Offers { terms: records.into_iter().enumerate().map(terms).collect(), ..Offers::default() })
+}
+
+/// Appends the trailer to a frame of offers. Release 0.8 gets neither early offers nor those of transactions, because both
+/// wait until the upgrade is confirmed.
+#[inline]
+pub fn put_offers(body: &mut Body, offers: &Offers, link: Option<&Link>) {
+    if offers.early_round.is_some() || offers.is_transaction || link.is_some_and(is_upgraded) {
+        return put_trailer(body, RequestKind::Offers, offers);
+    }
+    let terms = offers.terms.iter().map(|terms| (&terms.records, terms.cutoff_ms, terms.may_acknowledge));
+    put_trailer(body, RequestKind::LoggedDraft, &terms.collect::<(Vec<_>, Vec<_>, Vec<_>)>());
 }
 
 /// The kind under which a peer gets a request for its replica. Release 0.8 has no kinds for the requests that overtake an

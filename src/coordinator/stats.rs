@@ -14,8 +14,6 @@ pub struct CoordinatorStats {
     pub drafted: StripedCounter,
     /// Operations that shared a batch with those of other connections.
     pub shared: StripedCounter,
-    /// Votes against the drafts of this node.
-    pub drafts_refused: AtomicU64,
     /// Plain writes that got no draft and were run as transactions.
     pub transaction_writes: StripedCounter,
     /// Writes that read a quorum and then stored their result without a vote.

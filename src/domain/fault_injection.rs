@@ -247,9 +247,7 @@ ScansSeeHalfCommits,
     RestartForgetsPops,
     /// A node fails to catch up with its own earlier copy of a counter that has been overwritten since.
     CatchesUpWithItself,
-    /// A node accepts the draft of a transaction, although its node has read a different copy.
-    ProposalBaseUnchecked,
-    /// The node of such a draft stores it although no other node has accepted it.
+    /// The node of a draft stores it although no other node has accepted it.
     VotesWithoutAcceptance,
     /// A read does not wait for an open draft that its origin may have acknowledged.
     ReadsIgnoreLoggedDraft,
@@ -298,10 +296,22 @@ ScansSeeHalfCommits,
     DraftInDoubtRetried,
     /// The first home keeps its actor after it has discarded a draft that a replica may have stored.
     AbandonedDraftKeepsActor,
-    /// A node that restarts forgets its open drafts.
-    DraftsNotLogged,
-    /// A node does not fsync its lost votes, so a power failure takes them.
+    /// A node does not fsync its lost drafts, so a power failure takes them.
     LostVotesNotSynced,
+    /// A drafter takes one voter's acceptance as a decision, before its own vote is durable.
+    OneVoteChooses,
+    /// A drafter makes a second offer while no vote is durable.
+    ReoffersBeforeVote,
+    /// A voter stores a draft without a second vote.
+    VoterStoresAlone,
+    /// A read does not wait for a draft that its node has voted for.
+    ReadsIgnoreVotersNote,
+    /// A voter withdraws a draft that its drafter may still commit.
+    VoterTakesVoteBack,
+    /// A voter's offer is accepted although a transaction has overtaken it.
+    CheckedDraftIgnoresTransactions,
+    /// A node that may have forgotten its own drafts accepts a rival, and tells no other node.
+    ForgottenDraftsStayTrusted,
     /// Self-healing forgets a node although the others may have lost writes.
     HealingIgnoresLostWrites,
     /// Fallback nodes count toward the quorums of Redis commands.

@@ -10,7 +10,7 @@
 //! # Contract
 //! - Two nodes never run writes of one key at the same time, as long as they answer each other's probes in time.
 //! - A node that is unreachable, or silent for the timeout, is skipped. Two nodes may then try to write a key, and a
-//!   majority [decides](super::quorum::draft) which of them succeeds.
+//!   majority [decides](super::draft) which of them succeeds.
 //! - A lease outlasts the steps of a ring change, which nodes save at different times. Two nodes need the same ring
 //!   only for a write that names *rivals*, and while a new cluster changes its ring without votes.
 //! - Leases are requested on demand, and renewed only while they are likely to be used again. An idle cluster

@@ -19,6 +19,7 @@ pub mod forward;
 pub mod hold;
 pub mod interest;
 pub mod keys;
+pub mod offers;
 pub mod operation;
 pub mod pops;
 pub mod probe;

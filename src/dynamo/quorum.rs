@@ -17,7 +17,6 @@
 //! # Non-goals
 //! The machines do not send, wait or read a clock. A deadline is an event like any other.
 
-pub mod draft;
 pub mod get;
 pub mod latency;
 pub mod put;

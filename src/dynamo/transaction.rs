@@ -15,7 +15,7 @@
 //!
 //! Clients usually get their replies after step 3, and the next group's step 1 directly follows step 4 on each link.
 //! A group whose keys all have the executor as their first home node takes none of these steps. It is a
-//! [draft](super::quorum::draft), like a plain write.
+//! [draft](super::draft), like a plain write.
 //!
 //! # Why the early reply is safe
 //! - A majority of each key's home nodes keeps the lock until it has the write. Any later write needs one of them.

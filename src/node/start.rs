@@ -157,7 +157,7 @@ impl Node {
         // This must happen before peers are served, and before garbage collection or a ring change can proceed.
         let restored = participant.restore_groups(drops_notes).and_then(|()| participant.restore_drafts(drops_notes));
         restored.map_err(|error| StartError::of_store(&opened, error))?;
-        coordinator.locks.drafts.restore(data_dir.dir(), replica.gc_watermark())?;
+
         coordinator.participant.detect_reboot(&opened).map_err(|error| StartError::of_store(&opened, error))?;
         if !coordinator.participant.publish_stored_flushes().await {
             tracing::error!(

@@ -19,8 +19,8 @@ use crate::domain::object::indexed::listing::Listing;
 use crate::domain::object::indexed::pieces::whole_bytes_max;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Metadata, Value};
+use crate::dynamo::draft::votes::may_accept;
 use crate::dynamo::message::data::{Refusal, Response};
-use crate::dynamo::quorum::draft::may_accept;
 use std::collections::BTreeSet;
 
 /// A copy that has not changed for this long is rarely stale, because replication takes a small fraction of this time.

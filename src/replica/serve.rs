@@ -94,10 +94,15 @@ impl<'a> Serving<'a> {
         self.responses.push(response);
     }
 
-    /// Responds that this node has the requester's copy of a key, which the caller has checked.
-    pub fn confirm(&mut self, key: &StorageKey) {
+    /// The batch whose commit the responses wait for. With `sync`, it is fsynced.
+    pub fn batch(&mut self, sync: bool) -> &mut Batch {
+        self.sync |= sync;
+        &mut self.batch
+    }
+
+    /// Makes the responses wait for the fsync of a key that the caller has read.
+    pub fn note_read(&mut self, key: &StorageKey) {
         self.replica.store.note_read(&mut self.unsynced, key.as_bytes());
-        self.respond(Response::Same);
     }
 
     /// Runs the write of a draft if it is [packed](Replica::accept_packed), this node holds its base, and `admit` agrees.

@@ -9,4 +9,5 @@
 
 pub(super) mod tables;
 pub(super) mod pops;
+pub(super) mod drafts;
 pub(super) mod summaries;

@@ -138,6 +138,9 @@ pub fn open(settings: Settings) -> Result<Opened, OpenError> {
         record_commit_id()?;
     }
     migrate::pops::convert(&*engine, data_dir.node_id().tag()).map_err(failed)?;
+    let drafts = migrate::drafts::read(data_dir.dir(), data_dir.node_id().tag())?;
+    migrate::drafts::convert(&*engine, &drafts).map_err(failed)?;
+    migrate::drafts::remove(data_dir.dir())?;
     migrate::summaries::remove(data_dir.dir())?;
     let store =
         Store::new(engine, settings.store, lasting.then(|| data_dir.clone()), onwards).at(&data_dir.engine_folder())?;

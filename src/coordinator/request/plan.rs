@@ -25,7 +25,6 @@ use foldhash::HashSet;
 
 use crate::domain::causality::NodeTag;
 use crate::dynamo::message::operation::{Operation, OperationKind};
-use crate::dynamo::plain_write::lost_vote::KEY_BYTES_MAX;
 use crate::dynamo::quorum::{Candidates, get};
 use crate::membership::view::View;
 use crate::replica::write::offer::CHANGES_BYTES_MAX;
@@ -216,7 +215,6 @@ pub(super) fn fits_draft(view: &View, operation: &Operation) -> bool {
     let (policy, kind) = (policy(view, operation), &operation.kind);
     policy.r == 2
         && policy.n <= 3
-        && operation.key.as_bytes().len() <= KEY_BYTES_MAX
         && policy.quorums_overlap()
         && !is_switching(view, &operation.key)
         && (kind.is_read() || is_unconditional_write(kind))

@@ -54,7 +54,7 @@ impl Dispatch<'_> {
         let uses_index = self.uses_index(&operation, policy.n);
         // While a paged collection has an open draft, a quorum read would find the other replicas ahead.
         let joins_draft =
-            || operation.kind.is_read() && replica.has_index(key) && coordinator.locks.drafts.is_open(key.token());
+            || operation.kind.is_read() && replica.has_index(key) && coordinator.locks.drafts.is_drafting(key.token());
         let uses_draft = self.routes.may_draft
             && !has_failed
             && !self.order.undrafted.contains(&key.token())

@@ -131,7 +131,7 @@ impl Times {
 
 /// The event that advanced an operation.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Cause {
+pub enum Cause {
     /// This node's own commit.
     Own {
         /// The duration of its fsync, in microseconds.

@@ -86,7 +86,12 @@ impl<'a> Calls<'a> {
     /// Sends one request to several nodes, and encodes it only once.
     pub fn send_to_all(&mut self, nodes: &[u16], request: &Request) {
         let (view, mut encoded) = (self.view, None::<Body>);
-        let pops = self.participant.pops_of.get().map_or_else(Vec::new, |pops_of| pops_of(request));
+        let pops = match (request, request.proposed()) {
+            (&Request::OfferChecked(group, _), _) | (_, Some((group, _))) => self.participant.pops(&|id| id == group),
+            // This offer does not name its group.
+            (Request::OfferAgain(offer), _) => self.participant.pops(&|id| id.executor == offer.sender),
+            _ => Vec::new(),
+        };
         for &to in nodes {
             if usize::from(to) == view.me {
                 self.send_here(request.clone());

@@ -7,7 +7,7 @@
 //! - While there is no transaction, a pass costs the same however many keys the batch has.
 //! - An [exclusive](Locks::try_exclusive) pass keeps all other batches out, whatever their keys.
 
-use crate::coordinator::request::voted::gate::DraftGate;
+use crate::coordinator::draft::gate::DraftGate;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::Token;
 use crate::dynamo::lock_table::{Keys, LockTable, Owner, Request, Ticket};

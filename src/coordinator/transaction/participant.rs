@@ -18,25 +18,28 @@ pub(super) mod staging;
 mod applying;
 mod abstention;
 mod reboot;
-mod comparing;
-pub(in crate::coordinator) mod logged_drafts;
-mod offers;
+pub(in crate::coordinator) mod comparing;
+pub(in crate::coordinator) mod second_offers;
+pub(in crate::coordinator) mod lost_drafts;
 mod serving;
 
 use super::locks::{LockSet, Locks};
 use super::scope::{Scope, spare_token};
 use crate::coordinator::barrier::Barriers;
+use crate::coordinator::draft::log_queue::LogQueue;
 use crate::coordinator::first_homes::FirstHomes;
 use crate::coordinator::ledger::SharedLedger;
 use crate::coordinator::peers::Peers;
+use crate::coordinator::previous_release;
 use crate::coordinator::read_leases::ReadLeases;
 use crate::coordinator::request::catch_up::CatchUps;
 use crate::coordinator::write_gate::WriteGate;
 use crate::domain::causality::{Hlc, NodeTag};
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{StorageKey, Token};
 use crate::dynamo::lock_table::Keys;
 use crate::dynamo::message::pops::Pop;
-use crate::dynamo::message::transaction::{GroupHeader, GroupId, LoggedDraft, Request, Response, Write};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, Response, Write};
 use crate::dynamo::transaction::receipt::ApplyLog;
 use crate::dynamo::transaction::voter::{Group, Voter};
 use crate::membership::view::View;
@@ -48,7 +51,7 @@ use crate::storage::commit::store::Fsync;
 use bytes::Bytes;
 use foldhash::{HashMap, HashSet};
 use parking_lot::Mutex;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::{Arc, OnceLock, Weak};
@@ -65,15 +68,15 @@ const ABORTED_MAX: usize = 4096;
 /// The memory for commits that wait for a catch-up. Further ones are refused, and a later catch-up brings their writes.
 const WAITING_BYTES_MAX: usize = 8 << 20;
 
-/// Returns the pops that a request commits, each with its encoded elements.
-pub(in crate::coordinator) type PopsOf = Box<dyn Fn(&Request) -> Vec<(Pop, Bytes)> + Send + Sync>;
+/// Returns the pops of the selected groups, each with its encoded elements.
+pub(in crate::coordinator) type PopsOf = Box<dyn Fn(&dyn Fn(GroupId) -> bool) -> Vec<(Pop, Bytes)> + Send + Sync>;
 
 /// The groups in which this node takes part.
 pub struct Participant {
     pub(in crate::coordinator) peers: Peers,
-    pub(super) replica: Arc<Replica>,
-    pub(super) first_homes: Arc<FirstHomes>,
-    memory: Arc<Memory>,
+    pub(in crate::coordinator) replica: Arc<Replica>,
+    pub(in crate::coordinator) first_homes: Arc<FirstHomes>,
+    pub(in crate::coordinator) memory: Arc<Memory>,
     catch_ups: Arc<CatchUps>,
     /// One permit for each byte that commits may still hold while they wait for a catch-up.
     waiting_room: Semaphore,
@@ -99,8 +102,12 @@ pub struct Participant {
     pub(super) applying: Applying,
     /// Notified when an executor is barred.
     barred: Notify,
-    lost_drafts: Mutex<Vec<Arc<(LoggedDraft, EpochGuard)>>>,
-    has_lost_draft: Notify,
+    pub(in crate::coordinator) log_queue: LogQueue,
+    /// How often a voter has refused a draft of this node.
+    pub drafts_refused: AtomicU64,
+    lost_drafts: lost_drafts::LostDrafts,
+    /// The nodes that may have forgotten drafts in a power failure, each with a timestamp above those drafts.
+    distrusted: Mutex<BTreeMap<NodeTag, Hlc>>,
 }
 
 impl Participant {
@@ -113,9 +120,7 @@ impl Participant {
         catch_ups: Arc<CatchUps>,
     ) -> Arc<Participant> {
         let locks = Arc::<Locks>::default();
-        let has_doubts = |own: Weak<Participant>| {
-            Box::new(move || own.upgrade().is_none_or(|own| own.has_doubts() || own.has_lost_drafts()))
-        };
+        let has_doubts = |own: Weak<Participant>| Box::new(move || own.upgrade().is_none_or(|own| own.has_doubts()));
         Arc::new_cyclic(|own| Participant {
             read_leases: ReadLeases::new(peers.clone(), replica.clone(), locks.clone(), has_doubts(own.clone())),
             ledger: SharedLedger::new(replica.clone()),
@@ -138,8 +143,10 @@ impl Participant {
             boot: Boot::default(),
             applying: Applying::default(),
             barred: Notify::new(),
-            lost_drafts: Mutex::default(),
-            has_lost_draft: Notify::new(),
+            log_queue: LogQueue::default(),
+            drafts_refused: AtomicU64::new(0),
+            lost_drafts: Default::default(),
+            distrusted: Mutex::default(),
         })
     }
 
@@ -147,6 +154,24 @@ impl Participant {
     /// part of a commit.
     pub fn has_open_votes(&self) -> bool {
         self.state.lock().has_open_votes() || self.locks.drafts.has_fences() || self.has_lost_drafts()
+    }
+
+    /// Whether this node may offer drafts now. A voter that has just returned could otherwise accept one that an unchecked
+    /// clock has computed.
+    pub(in crate::coordinator) fn may_draft(&self) -> bool {
+        (!self.is_unsure() || is_broken(Mutation::DraftsAfterReboot))
+            && !self.replica.clock.time.is_unchecked()
+            && !self.log_queue.is_behind()
+    }
+
+    /// Like [`Participant::may_draft`], for transactions, which release 0.8 offers in another form.
+    pub(super) fn may_draft_groups(&self) -> bool {
+        self.may_draft() && self.replica.is_writable() && previous_release::is_confirmed(&self.peers.membership)
+    }
+
+    /// The pops of the selected groups, with their elements.
+    pub(super) fn pops(&self, is_selected: &dyn Fn(GroupId) -> bool) -> Vec<(Pop, Bytes)> {
+        self.pops_of.get().map_or_else(Vec::new, |pops_of| pops_of(is_selected))
     }
 
     /// Whether a key is held here by a group that cannot be recovered, because a majority that it needs is unreachable.

@@ -157,7 +157,7 @@ impl Routing {
             |key| homes(view, key, database).contains(&(view.me as u16)) && !self.participant.locks.is_locked(key);
         let may_draft = || {
             let first = homes(view, keys[0], database);
-            self.participant.may_log_drafts() && keys[1..].iter().all(|key| homes(view, *key, database) == first)
+            self.participant.may_draft_groups() && keys[1..].iter().all(|key| homes(view, *key, database) == first)
         };
         self.executor.is_busy()
             && self.participant.replica.is_writable()

@@ -58,6 +58,11 @@ pub fn of_edit(old: &[u8], new: &[u8], copies: &Copies) -> Option<Bytes> {
     })
 }
 
+/// A patch that yields nothing from any object, because its checksum is wrong.
+pub fn unusable() -> Bytes {
+    Bytes::from_static(&[MARKER, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])
+}
+
 fn header(new: &[u8]) -> Vec<u8> {
     let mut patch = Vec::with_capacity(patched_bytes_min());
     put_u8(&mut patch, MARKER);

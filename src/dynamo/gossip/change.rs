@@ -10,7 +10,7 @@
 //! ```
 //!
 //! A transfer runs twice, as in the live migration of a virtual machine. The *pre-copy* moves nearly all the data, while
-//! [drafts](crate::dynamo::quorum::draft) are decided by the old ring alone and reach the new one afterwards. Nothing
+//! [drafts](crate::dynamo::draft::votes) are decided by the old ring alone and reach the new one afterwards. Nothing
 //! relies on that pass. It is followed by the phase `transfer`, to which the rules below apply in full, and which only
 //! has to compare the data (rule 11). A new target leads back to the pre-copy. If a node is down, the pre-copy starts
 //! without it, and is repeated once all nodes know the version.

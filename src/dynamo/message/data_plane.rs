@@ -56,7 +56,7 @@ request_kinds! {
     SparseKeys = 60,
     /// As [`RequestKind::Replicate`], but every write is a coordinator's put: [`super::data`].
     Put = 9,
-    /// Writes that apply only to a given base: [`crate::dynamo::quorum::draft`]. They are encoded as in [`super::data`].
+    /// Like [`RequestKind::Offers`], from release 0.8 and without a trailer.
     Draft = 30,
     /// The difference between two copies of a large collection: [`super::reconcile`].
     Reconcile = 10,
@@ -131,4 +131,8 @@ request_kinds! {
     Hold = 99,
     /// Like [`RequestKind::Transaction`], preceded by the [popped elements](super::pops) of its commit.
     TransactionWithPops = 100,
+    /// The first offers of drafts: [`super::offers`].
+    Offers = 101,
+    /// A [`SecondVote`](super::offers::SecondVote).
+    SecondVote = 102,
 }

@@ -1,5 +1,5 @@
 //! The messages that find out what a silent node has done with a [forwarded request](crate::dynamo::ledger) or a
-//! [draft](crate::dynamo::quorum::draft). They are encoded with postcard.
+//! [draft](crate::dynamo::draft). They are encoded with postcard.
 //!
 //! Request IDs and records travel as the *trailer* of another message, followed by their length as a `u32`. A
 //! request ID is followed by the nodes that it names as absent, if there are any.
@@ -58,7 +58,7 @@ pub enum Request {
     Fence(RequestId),
     /// Asks the origin of a request for permission to run it without a record. The response is a `bool`.
     Claim(RequestId),
-    /// Offers a draft again. The response is a [`Vote`](crate::dynamo::quorum::draft::Vote).
+    /// Release 0.8's second offer of a plain write. The response is a [`Vote`](super::transaction::Vote).
     Reoffer(Box<Reoffer>),
     /// Unused. It keeps the positions of the later variants.
     Unused(super::operation::Unused),
@@ -93,7 +93,7 @@ pub fn put_trailer(body: &mut Body, kind: RequestKind, trailer: &impl Serialize)
     let out = body.end();
     let start = out.len();
     out[1] = kind as u8;
-    *out = postcard::to_extend(trailer, std::mem::take(out)).unwrap_or_default();
+    *out = super::transaction::append(std::mem::take(out), trailer);
     out.extend((out.len().saturating_sub(start) as u32).to_le_bytes());
 }
 

@@ -117,6 +117,13 @@ pub enum NewState {
     Changes(Bytes),
 }
 
+impl NewState {
+    /// Stands for a state that is too large for a draft's note. It is a patch that fits no copy.
+    pub fn unlogged() -> NewState {
+        NewState::Object(crate::domain::object::patch::unusable())
+    }
+}
+
 /// Identifies a forwarded request in the [ledger](crate::dynamo::ledger).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RequestId {
@@ -261,14 +268,18 @@ pub enum Request {
     /// Responds [`Response::Done`] if the node has exactly these copies, without a lock, and nothing in them has expired
     /// since this Unix millisecond. This needs protocol level 8.
     Confirm(Vec<(StorageKey, Digest)>, u64),
-    /// Offers the draft of a transaction. The flag lets a node that accepts it reply to its own clients. This needs
-    /// protocol level 8.
+    /// Release 0.8's offer of a transaction's draft. It is declined, so the transaction runs with locks.
     Offer(Box<LoggedDraft>, bool),
-    /// Offers a logged draft again.
+    /// Offers a draft again, with its drafter's vote or another one that the drafter has counted.
     OfferAgain(SecondOffers),
+    /// Offers the draft with this ID on behalf of a voter that has checked it. This and the following requests need
+    /// protocol level 9.
+    OfferChecked(GroupId, SecondOffers),
+    /// Asks the node to log that another one may have forgotten the drafts that it has offered before this timestamp.
+    Distrust(NodeTag, Hlc),
 }
 
-/// Identifies the offers of a draft that its node has [lost](crate::dynamo::plain_write::lost_vote).
+/// Identifies the offers of a draft that its node has [lost](crate::dynamo::draft::recovery).
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Withdrawal {
     /// The draft's key.
@@ -281,7 +292,7 @@ pub struct Withdrawal {
     pub timestamp: Hlc,
 }
 
-/// The writes to one or more keys that their first home node has logged, and that take effect together.
+/// The writes to one or more keys that take effect together, as the note of a [draft](crate::dynamo::draft) has them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct LoggedDraft {
     /// Its node, and a timestamp from before it was evaluated.
@@ -297,12 +308,15 @@ pub struct LoggedDraft {
     pub records: Arc<[Record]>,
 }
 
+/// The prefix of the notes that hold [`LoggedDraft`]s.
+pub const DRAFT_NOTES_PREFIX: &[u8] = b"draft/";
+
 /// What a home node has done with a draft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Vote {
     /// The node has not responded yet.
     Pending,
-    /// The node has the same base, and has stored the draft.
+    /// The node has the same base, and has logged the draft.
     Accepted,
     /// The node has stored nothing, but may accept a second offer: the key was locked or slow to load, or its copy may
     /// only be behind.
@@ -335,7 +349,8 @@ pub struct Reoffer {
 /// The second offer of a draft.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SecondOffers {
-    pub drafter: NodeTag,
+    /// The node that makes the offer.
+    pub sender: NodeTag,
     /// One for each written key. The first has all the records.
     pub offers: Vec<Reoffer>,
     /// The keys that it has only read, with their bases.
@@ -394,8 +409,6 @@ pub enum Response {
     UnsurePromise(bool),
     /// The node's vote on a draft.
     Voted(Vote),
-    /// The node has refused a draft, because its copy of the key at this position is not the base.
-    Differs(u32),
 }
 
 /// A node's copies of some keys.
@@ -440,7 +453,7 @@ impl Request {
             Request::Propose(group, writes)
             | Request::ProposeRecorded(group, writes, ..)
             | Request::Vote(group, _, Some(Decision::Commit(writes))) => Some((group.id, writes)),
-            Request::Offer(draft, _) => Some((draft.id, &draft.writes)),
+
             _ => None,
         }
     }
@@ -478,7 +491,12 @@ impl postcard::ser_flavors::Flavor for Appender {
 
 /// Encodes a response, or anything that a node logs for a group.
 pub fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::serialize_with_flavor(value, Appender(Vec::with_capacity(USUAL_BYTES))).unwrap_or_default()
+    append(Vec::with_capacity(USUAL_BYTES), value)
+}
+
+/// Like [`encode`], at the end of a buffer.
+pub fn append(out: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+    postcard::serialize_with_flavor(value, Appender(out)).unwrap_or_default()
 }
 
 /// Decodes the output of [`encode`], or a request without its first two bytes.

@@ -18,7 +18,7 @@
 //! # Admission
 //! A node that is not healthy serves only some requests. The first row that applies wins.
 //!
-//! | The node | Lock | Draft | Executor's vote | Recovery's vote |
+//! | The node | Lock | A group's draft | Executor's vote | Recovery's vote |
 //! |---|---|---|---|---|
 //! | [has lost data](crate::dynamo::transaction::abstention) | fences, and abstains | declines | abstains | abstains |
 //! | has a stalled disk | refuses | declines | refuses | refuses |
@@ -235,14 +235,7 @@ impl<H> Voter<H> {
                     Admission::Serve
                 }
             }
-            Request::Offer(draft, _)
-                if self.abstention.covers(draft.id, is_rebuilding)
-                    || disk != Disk::Writable
-                    || is_unsure
-                    || is_cut_off =>
-            {
-                Admission::Deny(Response::Declined)
-            }
+
             Request::Vote(group, ..) | Request::Propose(group, _) | Request::ProposeRecorded(group, ..) => {
                 let is_recovery = matches!(request, Request::Vote(_, ballot, _) if *ballot != Ballot::default());
                 if abstains(group) {
@@ -273,6 +266,15 @@ impl<H> Voter<H> {
             }
             _ => Admission::Serve,
         }
+    }
+
+    /// Whether this node may vote on the draft of a group.
+    pub fn admits_draft(
+        &self,
+        id: GroupId,
+        Condition { disk, is_rebuilding, is_unsure, is_cut_off }: Condition,
+    ) -> bool {
+        !self.abstention.covers(id, is_rebuilding) && disk == Disk::Writable && !is_unsure && !is_cut_off
     }
 
     /// Bars executors, and returns their open groups. The driver fsyncs a note for each executor before it responds.

@@ -14,7 +14,7 @@ use std::path::Path;
 const OTHERS: u32 = 0o077;
 
 /// The node's entries that are not checksummed files.
-const OWN_NAMES: [&str; 5] = ["lock", "lease", "mark", "drafts", "objects"];
+const OWN_NAMES: [&str; 4] = ["lock", "lease", "mark", "objects"];
 
 /// The beginnings of the names of the directories that the node has set aside.
 const OWN_PREFIXES: [&str; 2] = ["objects.corrupt-", "former-member-"];

@@ -13,7 +13,7 @@ use crate::domain::object::record::Record;
 use crate::domain::object::summary::Summary;
 use crate::domain::object::value::{Held, Value};
 use crate::domain::object::value_patch::{ValuePatch, value_bytes_min};
-use crate::domain::policy::Conflict;
+use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::transaction::{NewState, Write};
 use crate::replica::Replica;
@@ -71,6 +71,14 @@ impl Replica {
         // The watermark moves past a write only after all home nodes have that write, so a write that is refused as
         // `Behind` is a duplicate.
         merged.or_else(|refusal| if refusal == Refusal::Behind { Ok(()) } else { Err(refusal) })
+    }
+
+    /// Merges the writes of a chosen draft into one record of the log. Returns false if one of them is refused.
+    pub fn merge_draft(&self, batch: &mut Batch, writes: &[Write], policies: &[Policy]) -> bool {
+        let conflict = |write: &Write| policies[usize::from(write.key.database())].conflict;
+        let merge =
+            |batch: &mut Batch| writes.iter().all(|write| self.merge_committed(batch, write, conflict(write)).is_ok());
+        if writes.len() == 1 { merge(batch) } else { self.store.atomically(batch, merge) }
     }
 
     /// Decides from the index alone what [`Replica::force_committed`] would do with the changes to a large collection.

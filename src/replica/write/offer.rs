@@ -312,18 +312,6 @@ impl Replica {
         }
     }
 
-    /// Makes the next write of a key use a new actor, because another node may hold a draft that this node lacks.
-    pub fn retire_actor(&self, batch: &mut Batch, key: &StorageKey, now_ms: u64) {
-        let retire = |_: &Replica, record: &Record| {
-            Ok(record.actor_epoch.map(|_| Record { actor_epoch: None, ..record.clone() }))
-        };
-        if self.paged_bytes(key) > inline_collection_bytes_max()
-            || self.change(batch, key, (None, now_ms), retire).is_err()
-        {
-            self.retire_all_actors();
-        }
-    }
-
     /// Makes every key's next write use a new actor, as after a crash.
     pub fn retire_all_actors(&self) {
         self.actor_epochs_valid_from.fetch_max(self.clock.last().0 + 1, Ordering::AcqRel);

@@ -39,8 +39,7 @@ pub struct Host {
     boot_clock_per_mille: AtomicU64,
     suspended_ms: AtomicU64,
     is_disk_full: AtomicBool,
-    /// The contents of the node's [slot file](crate::storage::slot_file) at its last fsync.
-    pub synced_slots: Mutex<Vec<u8>>,
+    fsync_ms: AtomicU64,
     random: Mutex<StdRng>,
 }
 
@@ -53,7 +52,7 @@ impl Host {
             boot_clock_per_mille: AtomicU64::new(1000),
             suspended_ms: AtomicU64::new(0),
             is_disk_full: AtomicBool::new(false),
-            synced_slots: Mutex::default(),
+            fsync_ms: AtomicU64::new(0),
             random: Mutex::new(StdRng::seed_from_u64(seed)),
         })
     }
@@ -76,6 +75,11 @@ impl Host {
     /// Fills the machine's disk, or frees that space again.
     pub fn set_disk_full(&self, is_full: bool) {
         self.is_disk_full.store(is_full, Ordering::Relaxed);
+    }
+
+    /// Sets the longest time that an fsync takes, in milliseconds. A power failure meanwhile may take its writes.
+    pub fn set_fsync_ms(&self, fsync_ms: u64) {
+        self.fsync_ms.store(fsync_ms, Ordering::Relaxed);
     }
 
     /// Sets how far its wall clock is ahead of the simulation's, in milliseconds.
@@ -165,11 +169,9 @@ pub fn sent_again_after() -> Option<Duration> {
     (frames > 0 && u64::from_le_bytes(random_bytes()).is_multiple_of(frames)).then(|| some_time(DUPLICATE_DELAY_MS_MAX))
 }
 
-/// Records that the current host has fsynced its slot file.
-pub fn note_synced_slots(path: &Path) {
-    if let Some(host) = current() {
-        *host.synced_slots.lock() = std::fs::read(path).unwrap_or_default();
-    }
+/// The time that the current host's next fsync takes, unless it takes none.
+pub fn fsync_time() -> Option<Duration> {
+    current().map(|host| host.fsync_ms.load(Ordering::Relaxed)).filter(|ms| *ms > 0).map(some_time)
 }
 
 /// Records that a replica has assigned a dot to a write.

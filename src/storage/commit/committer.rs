@@ -22,6 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use crate::runtime::env::simulation;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
@@ -239,13 +240,23 @@ impl Committer {
                 let mut waiting = Vec::new();
                 self.0.queue.take(&mut waiting);
                 waiting.into_iter().for_each(|submission| submission.done.forget());
+                self.0.group_commit.lock().forget_waiters();
             }
         }
         let _killed = Killed(&self);
+        let mut fsync_end = tokio::time::Instant::now();
         while !self.queue.is_closed() {
-            tokio::time::sleep(crate::runtime::env::simulation::some_time(PAUSE_MS_MAX)).await;
+            tokio::time::sleep(simulation::some_time(PAUSE_MS_MAX)).await;
+            let now = tokio::time::Instant::now();
+            self.group_commit.lock().defers_fsyncs = now < fsync_end;
             self.commit_waiting();
-            self.group_commit.lock().upkeep(&self.shared);
+            let mut group_commit = self.group_commit.lock();
+            group_commit.upkeep(&self.shared);
+            if !std::mem::take(&mut group_commit.defers_fsyncs) {
+                fsync_end = now + simulation::fsync_time().unwrap_or_default();
+            }
+            drop(group_commit);
+            self.shared.outcomes.deliver();
         }
     }
 

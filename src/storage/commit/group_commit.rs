@@ -65,6 +65,8 @@ pub(super) struct GroupCommit {
     /// Whether the last group has written its commit id, which the next fsync then need not do.
     has_logged_id: bool,
     waiters: FsyncWaiters,
+    /// Makes the waiting batches wait longer, which is how a simulated fsync takes time.
+    pub(super) defers_fsyncs: bool,
     /// The marks of the batches that are in the log but not durable, each with the number of its engine batch.
     marks: VecDeque<(u64, Marks)>,
     /// The fsyncs that the I/O worker is running, oldest first.
@@ -96,6 +98,7 @@ impl GroupCommit {
             is_slow: false,
             sync_delay: Duration::ZERO,
             has_logged_id: false,
+            defers_fsyncs: false,
             waiters: FsyncWaiters::default(),
             marks: VecDeque::new(),
             running: VecDeque::new(),
@@ -311,7 +314,7 @@ impl GroupCommit {
             true => self.running.is_empty(),
             false => due <= Instant::now(),
         };
-        if self.waiters_due().is_some_and(is_due) {
+        if self.waiters_due().is_some_and(is_due) && !self.defers_fsyncs {
             self.start_fsync(shared, starter);
         }
     }
@@ -518,6 +521,11 @@ impl GroupCommit {
     /// Whether a failure has left work that no fsync is going to wake the commit thread for.
     pub(super) fn needs_commit_thread(&self, shared: &Shared) -> bool {
         self.running.is_empty() && (!self.marks.is_empty() || shared.broken.load(Ordering::Relaxed))
+    }
+
+    /// Drops the batches that wait for an fsync without notifying them, as the end of a simulated process does.
+    pub(super) fn forget_waiters(&mut self) {
+        self.waiters.0.drain(..).for_each(|waiter| waiter.done.forget());
     }
 
     pub(super) fn has_running_fsync(&self) -> bool {

@@ -351,11 +351,6 @@ impl Store {
         self.committer.submit(std::mem::take(&mut batch.parts), sync, done);
     }
 
-    /// Runs a small write to another file of this disk on a serving thread, unless the disk is blocking one already.
-    pub fn write_inline<T>(&self, write: impl FnOnce() -> T) -> Option<T> {
-        self.committer.inline.try_write().map(|_writing| write())
-    }
-
     /// Applies backpressure: waits while more than [`StoreSettings::queued_bytes_max`] bytes are queued. Returns at
     /// once if the engine has failed or the disk has stalled, because writes are then refused anyway.
     pub fn wait_for_capacity(&self) -> impl Future<Output = ()> + Send + '_ {

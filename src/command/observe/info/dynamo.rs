@@ -145,7 +145,7 @@ section! {
         => counter("dynamis_shared_operations_total", "Operations that shared a batch with other connections."),
     "drafted_operations": stats.drafted.sum()
         => counter("dynamis_drafted_operations_total", "Operations that this first home ran in one round trip."),
-    "drafts_refused": stats.drafts_refused.load(Relaxed)
+    "drafts_refused": server.coordinator.participant.drafts_refused.load(Relaxed)
         => counter("dynamis_drafts_refused_total", "One-round writes that a replica refused because its copy differed or was locked."),
     "route_transaction_writes": stats.transaction_writes.sum()
         => counter("dynamis_route_transaction_writes_total", "Plain writes that got no draft and were run as transactions."),

@@ -1,13 +1,13 @@
 //! Compares single keys with their other home nodes, while this node may have lost [writes](super::reboot) or
-//! [votes](crate::dynamo::plain_write::lost_vote).
+//! [votes](crate::dynamo::draft::recovery).
 //!
 //! # Contract
 //! - Such a copy counts toward no lock and no read quorum before it has been compared. The exception is a key that has
 //!   lost its majority, whose remaining copies may be stale anyway.
 //! - An unsure node compares a key for every lock, because a group whose lock it has forgotten may still be running.
-//!   For the same reason, it neither offers nor accepts drafts.
+//!   For the same reason, it neither offers drafts nor accepts first offers.
 
-use super::Participant;
+use super::{Participant, QUEUE_WAIT};
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::request::placement::{among_voters, homes, is_local};
 use crate::coordinator::transaction::calls::Calls;
@@ -16,22 +16,20 @@ use crate::domain::causality::NodeTag;
 use crate::domain::key::{StorageKey, Token};
 use crate::domain::object::summary::Summary;
 use crate::dynamo::completeness::Source as Peer;
+use crate::dynamo::draft::recovery::LostVote;
 use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, Response, Source, Withdrawal};
-use crate::dynamo::plain_write::lost_vote::LostVote;
 use crate::dynamo::standing::Standing;
 use crate::dynamo::transaction::homes::{Homes, Nodes};
 use crate::dynamo::transaction::reboot::{Comparison, Trust};
 use crate::membership::view::View;
 use crate::peer::frame::PROGRESS_MAX;
 use crate::runtime::ticks;
-use futures_util::future::select;
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 /// The number of compared keys that are remembered. Forgetting one costs another comparison.
 const COMPARED_MAX: usize = 100_000;
@@ -39,14 +37,11 @@ const COMPARED_MAX: usize = 100_000;
 /// How often a key is compared again while one of its home nodes is absent.
 const RECHECK: Duration = Duration::from_secs(1);
 
-/// How often a node with a lost vote looks for voters that have become reachable.
-const VOTER_POLL: Duration = Duration::from_millis(100);
-
 /// The state of each node that was asked about a key.
 type Peers = SmallVec<[(u16, Peer); 4]>;
 
 /// The home nodes that order the plain commands of this node's region.
-pub(super) fn voters(view: &View, key: &StorageKey) -> Nodes {
+pub fn voters(view: &View, key: &StorageKey) -> Nodes {
     homes(view, key, among_voters(view, view.policy_of(key)).n).collect()
 }
 
@@ -153,55 +148,55 @@ impl Participant {
         }
     }
 
-    /// Settles the lost votes on some keys. Those of logged drafts are left to the task that offers them again.
-    pub(in crate::coordinator) async fn recover_votes(self: &Arc<Self>, keys: &[StorageKey]) -> Result<(), Response> {
-        let votes = keys.iter().flat_map(|key| self.locks.drafts.lost_votes_on(key));
-        let (logged, others): (Vec<_>, _) = votes.partition(|vote| vote.is_offered_again);
-        self.withdraw_votes(others).await?;
-        if logged.is_empty() { Ok(()) } else { Err(Response::Uncompared) }
+    /// Waits briefly until the lost drafts of some keys are settled.
+    async fn recover_votes(&self, keys: &[StorageKey]) -> Result<(), Response> {
+        let deadline = Instant::now() + QUEUE_WAIT;
+        loop {
+            let settled = self.settled.notified();
+            let votes = Vec::from_iter(keys.iter().flat_map(|key| self.locks.drafts.lost_votes_on(key)));
+            if votes.is_empty() {
+                return Ok(());
+            } else if votes.iter().any(|vote| vote.is_stuck) {
+                self.report_withheld();
+                return Err(Response::Uncompared);
+            }
+            timeout_at(deadline, settled).await.map_err(|_| Response::Queued)?;
+        }
     }
 
-    /// Withdraws the drafts that this node has lost, and fetches those that a voter has accepted.
-    pub(super) async fn withdraw_votes(self: &Arc<Self>, votes: Vec<LostVote>) -> Result<(), Response> {
-        let (view, gate, mut lost) = (self.peers.view(), &self.locks.drafts, BTreeMap::<_, Vec<_>>::new());
-        votes.into_iter().for_each(|vote| lost.entry(vote.key.clone()).or_default().push(vote));
-        if lost.is_empty() {
-            return Ok(());
-        }
-        let request = |keys: Vec<StorageKey>| {
-            let withdrawal = |vote: &LostVote| Withdrawal {
-                key: vote.key.token(),
-                drafter: view.own().tag,
-                base: vote.base,
-                timestamp: vote.timestamp,
-            };
-            Request::Withdraw(keys.iter().flat_map(|key| &lost[key]).map(withdrawal).collect(), keys)
+    /// Withdraws a draft that this node has lost, and fetches its writes if another node has them. `votes` are those on its
+    /// written keys.
+    pub(super) async fn withdraw_votes(
+        self: &Arc<Self>,
+        votes: Vec<LostVote>,
+        has_other_keys: bool,
+    ) -> Result<(), Response> {
+        let (view, gate) = (self.peers.view(), &self.locks.drafts);
+        let withdrawal = |LostVote { key, drafter, base, timestamp, .. }: &LostVote| Withdrawal {
+            key: key.token(),
+            drafter: *drafter,
+            base: *base,
+            timestamp: *timestamp,
         };
-        let keys: Vec<StorageKey> = lost.keys().cloned().collect();
+        let request = |keys| Request::Withdraw(votes.iter().map(withdrawal).collect(), keys);
+        let keys = Vec::from_iter(votes.iter().map(|vote| vote.key.clone()));
         // A node that has handed a key over has no vote on it, and must not fetch it again.
         let asked = keys
             .iter()
             .map(|key| Some(voters(&view, key)).filter(|all| all.contains(&(view.me as u16))).unwrap_or_default())
             .collect();
         let found = self.merge_copies(&view, &keys, asked, &request).await?;
-        let (copies, mut settled) = (self.inspect(&keys).await.summaries, Vec::new());
-        for ((votes, peers), own) in lost.values().zip(found).zip(copies) {
+        let (copies, mut are_settled) = (self.inspect(&keys).await.summaries, true);
+        for ((vote, peers), own) in votes.iter().zip(found).zip(copies) {
             let absent = peers.iter().filter(|peer| peer.1 == Peer::Down);
             let absent: Vec<NodeTag> = absent.map(|(node, _)| view.node(*node).tag).collect();
             // Another region's write proves nothing about a transaction, whose other keys would show only half of it.
-            let may_be_remote = votes[0].is_offered_again && is_local(&view, votes[0].key.database());
-            let (own, compared) = (own.unwrap_or_default(), if may_be_remote { 0 } else { peers.len() - absent.len() });
-            // One draft may be the base of the next, so none is settled before all are.
-            match votes.iter().all(|vote| vote.is_settled(&own, (compared, &absent), self.replica.gc_watermark())) {
-                true => settled.push(votes),
-                false => {
-                    votes.iter().for_each(|vote| gate.narrow(vote, &absent));
-                    self.report_withheld();
-                }
-            }
+            let may_be_remote = has_other_keys && is_local(&view, vote.key.database());
+            let compared = if may_be_remote { 0 } else { peers.len() - absent.len() };
+            are_settled &= vote.is_settled(&own.unwrap_or_default(), (compared, &absent), self.replica.gc_watermark());
+            gate.update(vote, |vote| vote.voters.retain(|voter| absent.contains(voter)));
         }
-        settled.iter().flat_map(|votes| votes.iter()).for_each(|vote| gate.settle(vote));
-        if settled.len() == keys.len() { Ok(()) } else { Err(Response::Uncompared) }
+        if are_settled { Ok(()) } else { Err(Response::Uncompared) }
     }
 
     /// Merges the voters' copies without withdrawing anything, and returns whether a key differs from its draft's base.
@@ -268,26 +263,12 @@ impl Participant {
         if is_merged { Ok(found) } else { Err(Response::Uncompared) }
     }
 
-    /// Settles each lost vote as soon as its voters are up, so that a later failure blocks no key. It never returns.
+    /// Forgets old withdrawals, and follows how many nodes have lost power with this one. It never returns.
     pub(in crate::coordinator) async fn keep_comparing(self: &Arc<Self>) {
-        let (gate, mut recheck_at) = (&self.locks.drafts, Instant::now() + RECHECK);
         loop {
-            // A write of the other home nodes can settle a vote too, but only asking them reveals it.
-            let (view, is_recheck) = (self.peers.view(), Instant::now() + VOTER_POLL >= recheck_at);
-            let is_heard = |tag: &NodeTag| view.node_of_tag(*tag).is_some_and(|node| node.standing().is_heard());
-            let mut votes = gate.collect_garbage(self.replica.gc_watermark());
-            votes.retain(|vote| !vote.is_offered_again && (is_recheck || vote.voters.iter().any(is_heard)));
-            drop(view);
-            for keys in Vec::from_iter(votes.into_iter().map(|vote| vote.key)).chunks(256) {
-                // The votes that remain are tried again.
-                let _ = self.recover_votes(keys).await;
-            }
-            if is_recheck {
-                self.count_unsure_peers().await;
-                recheck_at = Instant::now() + RECHECK;
-            }
-            let pause = ticks::pause(if gate.lost_votes() > 0 { VOTER_POLL } else { RECHECK });
-            select(pin!(pause), pin!(gate.has_lost.notified())).await;
+            ticks::pause(RECHECK).await;
+            self.locks.drafts.collect_garbage(self.replica.gc_watermark());
+            self.count_unsure_peers().await;
         }
     }
 }

@@ -238,7 +238,7 @@ impl Participant {
             }
             let drafts = &participant.locks.drafts;
             debug_assert!(
-                !tokens.iter().any(|token| drafts.is_open(*token))
+                !tokens.iter().any(|token| drafts.is_drafting(*token))
                     || [Mutation::LockIgnoresDraft, Mutation::PlainWriteIgnoresLock].into_iter().any(is_broken),
                 "a node with an open draft grants no lock"
             );
@@ -428,8 +428,7 @@ impl Participant {
         let open = state.groups.values().filter(|entry| entry.has_open_proposal() && !entry.held.is_stuck(&view));
         let mut open = Vec::from_iter(open.map(|entry| entry.header.id));
         let has_majority = |key| homes_of(&view, key).has_majority(|node| view.node(node).is_reachable());
-        let lost = self.lost_drafts.lock();
-        open.extend(lost.iter().filter(|lost| has_majority(&lost.0.bases[0].0)).map(|lost| lost.0.id));
+        open.extend(self.complete_lost_drafts().iter().filter(|(_, key)| has_majority(key)).map(|(id, _)| *id));
         open.sort_unstable();
         open
     }

@@ -163,7 +163,7 @@ impl Participant {
         let is_rival = |entry: &Entry| {
             !known.contains(&entry.header.id) && keys.iter().any(|key| entry.held.holds_in_any_region(key))
         };
-        let is_logged = |key| self.locks.drafts.lost_votes_on(key).iter().any(|vote| vote.is_offered_again);
+        let is_logged = |key| self.locks.drafts.lost_votes_on(key).iter().any(|vote| vote.holds_reads);
         if self.state.lock().groups.values().any(is_rival) || keys.iter().any(is_logged) {
             return Response::Queued;
         }

@@ -6,7 +6,7 @@ use crate::coordinator::transaction::calls::{Respond, spawn_work};
 use crate::coordinator::transaction::scope::{Scope, homes_of};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::change::Ballot;
-use crate::dynamo::message::transaction::{Decision, Request, Response};
+use crate::dynamo::message::transaction::{Decision, GroupId, Request, Response};
 use crate::dynamo::transaction::voter::{Admission, Condition, Disk};
 use crate::storage::commit::batch::Batch;
 use crate::storage::commit::exemptions::Exemption;
@@ -24,14 +24,18 @@ impl Participant {
                 Request::Lock(_, keys, _) | Request::LockAndFetch(_, keys, ..) | Request::Reserve(_, keys) => {
                     self.first_homes.cannot_call_homes(keys)
                 }
-                // All its keys have the same home nodes.
-                Request::Offer(draft, _) => {
-                    draft.bases.first().is_some_and(|(key, _)| self.first_homes.cannot_call_homes([key]))
-                }
+
                 Request::IsRunning(_) => self.first_homes.cannot_call(),
                 _ => false,
             },
         }
+    }
+
+    /// Whether this node may vote on the draft of a group. All its keys have the same home nodes.
+    pub(in crate::coordinator) fn admits_draft(&self, id: GroupId, key: &StorageKey) -> bool {
+        let (disk, is_rebuilding, is_unsure) = (self.disk(), self.replica.is_rebuilding(), self.is_unsure());
+        let is_cut_off = self.first_homes.cannot_call_homes([key]);
+        self.state.lock().admits_draft(id, Condition { disk, is_rebuilding, is_unsure, is_cut_off })
     }
 
     /// Serves a request of an executor or of a recovering node.
@@ -60,8 +64,12 @@ impl Participant {
             }
             Request::Reserve(group, keys) => self.lock(group, keys, true, Purpose::Reserve, respond),
             Request::Unused(never) => match never {},
-            Request::Offer(draft, _) => spawn_work(async move { respond(participant.vote_on(&draft).await) }),
-            Request::OfferAgain(offer) => spawn_work(async move { respond(participant.vote_again(offer).await) }),
+            Request::Offer(..) => respond(Response::Declined),
+            Request::OfferAgain(offer) => spawn_work(async move { respond(participant.vote_again(offer, None).await) }),
+            Request::OfferChecked(id, offer) => {
+                spawn_work(async move { respond(participant.vote_again(offer, Some(id)).await) })
+            }
+            Request::Distrust(node, until) => self.distrust(node, until, respond),
             Request::Vote(group, ballot, decision) => {
                 let respond = if ballot == Ballot::default() { respond } else { self.qualify_promise(&group, respond) };
                 self.vote(Batch::new(), group, ballot, decision, (false, &[]), respond)
@@ -156,12 +164,14 @@ impl Participant {
         !keys.iter().all(|key| homes_of(&view, key).has_majority(is_writable))
     }
 
-    /// Lets those of the keys that are locked use the reserve. Returns `None` if none needs it or may use it.
+    /// Lets those of the keys that are locked or have a lost draft use the reserve.
+    /// Returns `None` if none needs it or may use it.
     pub(super) fn exempt_locked<'a>(&self, keys: impl Iterator<Item = &'a StorageKey>) -> Option<Exemption> {
         if self.replica.is_writable() || !self.replica.store().takes_removals() {
             return None;
         }
-        let locked = keys.filter(|key| self.is_locked_in_any_region(key));
+        let locked =
+            keys.filter(|key| self.is_locked_in_any_region(key) || !self.locks.drafts.lost_votes_on(key).is_empty());
         let locked: BTreeSet<Bytes> = locked.map(|key| Bytes::copy_from_slice(key.as_bytes())).collect();
         (!locked.is_empty()).then(|| self.replica.store().exempt(locked))
     }

@@ -63,10 +63,8 @@ impl Node {
 
     /// What becomes of a lock, a draft, the two kinds of votes, `IsRunning`, `Bar` and `Remembers`.
     fn admissions(&self, condition: Condition, is_needed: bool) -> String {
-        let draft = proposal();
         let requests = [
             Request::Lock(header(), Vec::new(), false),
-            Request::Offer(Box::new(draft), false),
             Request::Propose(header(), proposal().writes),
             Request::Vote(header(), RECOVERY, None),
             Request::IsRunning(ID),
@@ -78,7 +76,9 @@ impl Node {
             Admission::FenceAndAbstain(..) => "Fence".to_owned(),
             admission => format!("{admission:?}"),
         };
-        requests.map(name).join(" ")
+        let mut names = Vec::from(requests.map(name));
+        names.insert(1, if self.voter.admits_draft(ID, condition) { "Serve" } else { "Declined" }.to_owned());
+        names.join(" ")
     }
 }
 

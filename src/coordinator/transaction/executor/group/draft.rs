@@ -1,8 +1,7 @@
-//! Commits a group as one [logged draft](crate::coordinator::transaction::participant::logged_drafts), in one round trip.
+//! Commits a group as one [draft](crate::coordinator::draft), in one round trip and one fsync.
 //!
-//! The first home node of all the keys locks them only here, and runs the transactions on its own copies. Another home
-//! node stores their writes if it has equal copies of every key that they have used. From there on, the
-//! [rules](crate::dynamo::plain_write::draft) are those of a plain write.
+//! The first home node of all the keys locks them only here, and runs the transactions on its own copies. The other home
+//! nodes vote for their writes if they have equal copies of every key that they have used.
 //!
 //! # Contract
 //! - The transactions may have read stale copies, so no reply is valid without an acceptance.
@@ -11,55 +10,98 @@
 //!   into one, therefore aborts. Its callers then run their transactions again, with locks.
 
 use super::{Committed, Drafting, Replication, RunningGroup};
-use crate::coordinator::peers::RETRY_PAUSE;
-use crate::coordinator::request::voted::gate::OpenKey;
-use crate::coordinator::transaction::calls::Calls;
+use crate::coordinator::draft::gate::Keeper;
+use crate::coordinator::draft::proposal::{Author, Proposal, Setting};
+use crate::coordinator::draft::round::Round;
+use crate::coordinator::request::placement::has_full_link;
+use crate::coordinator::request::waits::Cause;
 use crate::coordinator::transaction::distribution::{Distribution, Learners};
 use crate::coordinator::transaction::locks::LockSet;
-use crate::coordinator::transaction::participant::logged_drafts::{note_key, second_offers, vote_in};
-use crate::coordinator::transaction::participant::{Participant, QUEUE_WAIT};
-use crate::coordinator::transaction::voting::{Proposal, Reply};
+use crate::coordinator::transaction::participant::QUEUE_WAIT;
+use crate::coordinator::transaction::voting::{self, Reply};
 use crate::domain::causality::NodeTag;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::value_patch::value_bytes_min;
 use crate::domain::ring_config::Phase;
+use crate::dynamo::draft::proposer::{Draft, Effects, Outcome};
+use crate::dynamo::draft::votes::{Effect, Vote, Votes};
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::operation::Failure;
-use crate::dynamo::message::transaction::{LoggedDraft, Request, Response, Write, encode, size_of_writes};
-use crate::dynamo::plain_write::draft::{Draft, Event, Poll};
-use crate::dynamo::quorum::draft::{Decision, Effect, Vote, Votes};
-use crate::dynamo::transaction::homes::{Homes, Nodes};
+use crate::dynamo::message::transaction::{LoggedDraft, NewState, Write, size_of_writes};
+use crate::dynamo::standing::Standing;
+use crate::dynamo::transaction::homes::Homes;
 use crate::dynamo::transaction::lock_round::NotLocked;
 use crate::dynamo::transaction::locked_key::{LockedKey, share};
 use crate::dynamo::transaction::queue::SHARED_KEYS_MAX;
-use crate::replica::gc::in_flight::EpochGuard;
+use crate::replica::write::offer::Offered;
 use crate::replica::write::renewal::DRAFT_MARGIN_MS;
 use crate::replica::write::workspace::Workspace;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
+use parking_lot::Mutex;
+use smallvec::SmallVec;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
 
-/// A draft that may have been offered. If it is dropped before its note is, this node keeps offering it.
-struct Offered {
-    participant: Arc<Participant>,
-    draft: Arc<LoggedDraft>,
-    /// Present until the draft is decided.
-    epoch: Option<EpochGuard>,
-    _keys: Vec<OpenKey>,
+/// A group as the author of its draft.
+struct Group {
+    /// The private copies, unless the writes are merged like those of another node.
+    workspace: Option<Workspace>,
+    /// Shows the group's task the state of the draft, once that has an outcome.
+    progress: watch::Sender<Draft>,
 }
 
-impl Drop for Offered {
-    fn drop(&mut self) {
-        if let Some(epoch) = self.epoch.take() {
-            self.participant.replica.retire_all_actors();
-            self.participant.ledger.end_draft(&self.draft.records, None);
-            self.participant.lose_draft(LoggedDraft::clone(&self.draft), epoch);
+impl Author for Group {
+    const IS_TRANSACTION: bool = true;
+    /// See [`RunningGroup::responder`].
+    type Context = Arc<Mutex<Option<NodeTag>>>;
+    /// Whether the event has decided the draft.
+    type Actions = bool;
+
+    fn store(
+        &mut self,
+        Setting { participant, view, .. }: &Setting<Group>,
+        draft: &LoggedDraft,
+        batch: &mut Batch,
+    ) -> bool {
+        let replica = &participant.replica;
+        match self.workspace.take() {
+            Some(workspace) => workspace.apply(replica, batch, replica.clock.now_ms()).is_ok(),
+            None => replica.merge_draft(batch, &draft.writes, &view.policies),
         }
     }
+
+    fn advance(proposal: &mut Proposal<Group>, _: &Setting<Group>, effects: &Effects, is_decided: &mut bool) {
+        *is_decided |= effects.outcome.is_some();
+        if proposal.machine.outcome().is_some() {
+            proposal.author.progress.send_replace(proposal.machine.clone());
+        }
+    }
+
+    fn perform(setting: &Setting<Group>, is_decided: bool, causes: &[Cause]) {
+        if let (true, [Cause::Peer(node, _)]) = (is_decided, causes) {
+            *setting.context.lock() = Some(*node);
+        }
+    }
+
+    fn is_awaited(proposal: &Proposal<Group>) -> bool {
+        proposal.machine.outcome().is_none()
+    }
+}
+
+/// Waits for at most this long until a draft is in some state, and returns the state that it is in then.
+async fn state_when(
+    progress: &mut watch::Receiver<Draft>,
+    limit: Duration,
+    is_ready: impl Fn(&Draft) -> bool,
+) -> Draft {
+    if !is_ready(&progress.borrow()) {
+        drop(timeout(limit, progress.wait_for(is_ready)).await);
+    }
+    progress.borrow().clone()
 }
 
 impl RunningGroup {
@@ -93,7 +135,7 @@ impl RunningGroup {
             && homes.read.len() == 3
             && homes.own_region.is_none()
             && are_equally_near
-            && participant.may_log_drafts()
+            && participant.may_draft_groups()
             && self.has_room_in_backlog()
             && homes.read.iter().filter(may_be_first).eq([&(view.me as u16)])
     }
@@ -135,49 +177,44 @@ impl RunningGroup {
         &mut self,
         report_early: &mut (dyn FnMut(Committed) + Send),
     ) -> Result<Vec<NodeTag>, Failure> {
-        let (participant, view) = (self.participant.clone(), self.view.clone());
-        let workspace = std::mem::replace(&mut self.workspace, Workspace::new(&participant.replica));
-        let (turn, voters) = (participant.first_homes.hold(), self.voters());
-        let mut offered = self.log_draft(&workspace, &voters).await?;
-        let (draft, id) = (offered.draft.clone(), self.header.id);
-        let time = participant.peers.time_for(size_of_writes(&draft.writes));
-        let mut calls = Calls::new(&participant, &view, time).extended(participant.peers.lock_wait_max());
-        let effect = if draft.writes.is_empty() { Effect::None } else { Effect::Computes };
-        let mut machine = Draft::new(effect, Votes::new(voters.iter().copied()));
-        machine.step(Event::Logged);
+        let (participant, id) = (self.participant.clone(), self.header.id);
+        let (proposal, mut progress) = self.propose_draft().ok_or(Failure::Aborted)?;
+        let (writes, gc_watermark) = (proposal.draft.writes.clone(), participant.replica.gc_watermark_sent());
+        let (context, view, epoch) = (self.responder.clone(), self.view.clone(), self.epoch.clone());
+        let setting = Setting { participant: participant.clone(), context, view, epoch, id, gc_watermark };
         participant.own_groups.applies.lock().begin(id.timestamp);
-        calls.send_to_all(&voters, &self.first_offer(&draft));
-        let decision = self.decide(&draft, &mut machine, &mut calls).await;
-        drop(turn);
+        Round::start(
+            setting,
+            vec![proposal],
+            Some(participant.first_homes.hold()),
+            participant.pops(&|group| group == id),
+        );
 
-        if decision != Decision::Commit || effect == Effect::None {
-            let missed = if decision == Decision::Abandon { &self.header.acceptors[..] } else { &[] };
-            participant.own_groups.note_applied(id, missed);
-            if decision == Decision::Retry && offered.epoch.take().is_some() {
-                return Err(self.withdraw_note(&draft).await);
-            }
-            return match (decision, effect) {
-                (Decision::Commit, _) => Ok(Vec::new()),
-                (Decision::Abandon, Effect::Computes) => Err(Failure::InDoubt),
+        let (time, straggler_wait) =
+            (participant.peers.time_for(size_of_writes(&writes)), participant.peers.straggler_wait());
+        let limit = 2 * time + participant.peers.lock_wait_max();
+        let outcome = state_when(&mut progress, limit, |draft| draft.outcome().is_some()).await.outcome();
+        if outcome != Some(Outcome::Committed) || writes.is_empty() {
+            let is_in_doubt = outcome != Some(Outcome::Void) && !writes.is_empty();
+            participant.own_groups.note_applied(id, if is_in_doubt { &self.header.acceptors } else { &[] });
+            return match outcome {
+                Some(Outcome::Committed) => Ok(Vec::new()),
+                _ if is_in_doubt => Err(Failure::InDoubt),
                 _ => Err(Failure::Aborted),
             };
         }
-        let (is_logged, mut logged) = self.store(workspace, offered).await;
         self.has_written = true;
         self.publish().await;
         self.unlock_draft();
-        // Only the note of a forwarded draft counts as this node's copy, because a recovery may withdraw any other.
-        let is_kept = is_logged || !draft.records.is_empty() || is_broken(Mutation::RepliesBeforeStore);
-        let has_copy = is_kept || timeout(participant.peers.straggler_wait(), &mut logged).await == Ok(Ok(true));
-        if has_copy {
+        let is_reported = state_when(&mut progress, straggler_wait, |draft| draft.satisfies(2)).await.satisfies(2);
+        if is_reported {
             report_early(Ok(Replication::Logged(id)));
         }
-        let mut missed = self.replicate(&draft, &mut machine, calls).await;
+        let mut missed = self.replicate(&writes, &mut progress).await;
+        let patience = if is_reported || missed.is_empty() { Duration::ZERO } else { time };
+        let has_copy = state_when(&mut progress, patience, Draft::has_own_copy).await.has_own_copy();
+        missed.extend((!has_copy).then_some(id.executor));
         participant.own_groups.note_applied(id, &missed);
-        let patience = if missed.is_empty() { Duration::ZERO } else { time };
-        if !has_copy && (logged.is_terminated() || timeout(patience, logged).await != Ok(Ok(true))) {
-            missed.push(view.own().tag);
-        }
         Ok(missed)
     }
 
@@ -185,41 +222,20 @@ impl RunningGroup {
         self.drafting.iter_mut().for_each(|drafting| drafting.locks = LockSet::default());
     }
 
-    fn contact(&self, node: u16) -> Contact {
-        self.participant.first_homes.voter_contact(&self.view, node)
-    }
-
     /// The nodes that get the first offer. An overdue one may be about to take over, so it is the last resort.
-    fn voters(&self) -> Nodes {
-        let contacts = Vec::from_iter(self.keys[0].homes.all().map(|node| (node, self.contact(node))));
+    fn voters(&self) -> Votes {
+        let contact = |node| (node, self.participant.first_homes.voter_contact(&self.view, node));
+        let contacts = Vec::from_iter(self.keys[0].homes.all().map(contact));
         let best = contacts.iter().map(|(_, contact)| *contact).fold(Contact::Overdue, Contact::max);
-        contacts.into_iter().filter(|(_, contact)| *contact == best).map(|(node, _)| node).collect()
+        Votes::new(contacts.into_iter().filter(|(_, contact)| *contact == best).map(|(node, _)| node))
     }
 
-    /// Makes reads of the written keys wait, and logs the draft.
-    async fn log_draft(&mut self, workspace: &Workspace, voters: &[u16]) -> Result<Offered, Failure> {
-        let mut offered = self.open_draft(workspace, voters).ok_or(Failure::Aborted)?;
-        let (participant, draft, mut batch) = (&self.participant, &*offered.draft, Batch::new());
-        if draft.writes.is_empty() {
-            return Ok(offered);
-        }
-        participant.put_note(&mut batch, note_key(draft), Some(encode(draft).into()));
-        match timeout(participant.peers.straggler_wait(), participant.commit(batch, false)).await {
-            Ok(Response::Done) => offered.epoch = Some(self.epoch.clone()),
-            Ok(_) => {
-                participant.ledger.end_draft(&draft.records, Some(false));
-                return Err(Failure::Aborted);
-            }
-            Err(_) => return Err(self.withdraw_note(draft).await),
-        }
-        Ok(offered)
-    }
-
-    /// Returns `None` if the draft cannot be offered.
-    fn open_draft(&mut self, workspace: &Workspace, voters: &[u16]) -> Option<Offered> {
-        let (participant, me, now) = (&self.participant, self.view.me as u16, Instant::now());
+    /// Turns the workspace into a proposal, unless it cannot be offered.
+    fn propose_draft(&mut self) -> Option<(Proposal<Group>, watch::Receiver<Draft>)> {
+        let (participant, me, now, votes) = (&self.participant, self.view.me as u16, Instant::now(), self.voters());
         let (replica, cutoff_ms) = (&participant.replica, self.drafting.as_ref()?.cutoff_ms);
-        if voters.is_empty() || self.is_broken || offload::is_large(0, workspace.size().encoded) {
+        let workspace = std::mem::replace(&mut self.workspace, Workspace::new(replica));
+        if votes.nodes().next().is_none() || self.is_broken || offload::is_large(0, workspace.size().encoded) {
             return None;
         }
         let writes = workspace.writes(replica).filter(|writes| !offload::is_large(0, size_of_writes(writes)))?;
@@ -228,128 +244,61 @@ impl RunningGroup {
         if is_near_deadline && !writes.is_empty() && !is_broken(Mutation::DraftsNearDeadline) {
             return None;
         }
-        let base = |key: &StorageKey| Some(self.keys.get(key)?.copy_at(me)?.digest);
-        let mut keys = Vec::with_capacity(writes.len());
+        let mut unwritten = Vec::from_iter(self.keys.values().map(|locked| Some(locked.copy_at(me)?.digest)));
+        unwritten.iter().all(Option::is_some).then_some(())?;
+        let (mut keys, mut bases) = (SmallVec::new(), Vec::with_capacity(unwritten.len()));
         for Write { key, .. } in &writes {
             // Keys of different databases can share a token, and then take the route with locks.
-            keys.push(participant.locks.drafts.open(key.token(), now).ok()?.fenced());
+            keys.push(participant.locks.drafts.open(key.token(), Keeper::Transaction, now).ok()?);
+            let base = unwritten[self.keys.get_index_of(key)?].take()?;
             // Repair does not wait for the lock, and neither does a write during a network partition.
-            replica.digest_as_home(key, 0).ok().filter(|own| Some(*own) == base(key))?;
+            replica.digest_as_home(key, 0).ok().filter(|own| *own == base)?;
+            bases.push((key.clone(), base));
         }
-        let draft = Arc::new(LoggedDraft {
-            id: self.header.id,
-            last: replica.clock.last(),
-            bases: self.keys.keys().map(|key| Some((key.clone(), base(key)?))).collect::<Option<_>>()?,
-            cutoff_ms,
-            records: if writes.is_empty() { Arc::default() } else { std::mem::take(&mut self.records).into() },
-            writes: writes.into(),
-        });
-        participant.ledger.admit(&draft.records, None).ok()?;
-        Some(Offered { participant: participant.clone(), draft, epoch: None, _keys: keys })
-    }
-
-    /// Voids a logged draft that no node has accepted, and returns the failure of its transactions.
-    async fn withdraw_note(&self, draft: &LoggedDraft) -> Failure {
-        let mut batch = Batch::new();
-        self.participant.put_note(&mut batch, note_key(draft), None);
-        let is_void = self.participant.void_drafts(batch, drop).await;
-        self.participant.ledger.end_draft(&draft.records, is_void.then_some(false));
-        if is_void { Failure::Aborted } else { Failure::InDoubt }
-    }
-
-    fn first_offer(&self, draft: &LoggedDraft) -> Request {
-        let (replica, mut draft) = (&self.participant.replica, Box::new(draft.clone()));
-        let patch = |write: &Write| (write.bytes() >= value_bytes_min()).then(|| replica.patch_write(write)).flatten();
-        if draft.writes.iter().any(|write| write.bytes() >= value_bytes_min()) {
-            draft.writes = draft.writes.iter().map(|write| patch(write).unwrap_or_else(|| write.clone())).collect();
-        }
-        // A client's next message must not overtake those of its transaction.
-        Request::Offer(draft, self.messages.is_empty() && !self.view.has_regions())
-    }
-
-    /// Counts the votes, and offers the draft again while it is in doubt.
-    async fn decide(&self, draft: &LoggedDraft, machine: &mut Draft, calls: &mut Calls<'_>) -> Decision {
-        let (Participant { peers, first_homes, .. }, sent) = (&*self.participant, Instant::now());
-        loop {
-            let poll_at = Instant::now() + RETRY_PAUSE + peers.round_trip();
-            let effects = match calls.next_before(poll_at).await {
-                Some((node, response)) => {
-                    self.note_response(node);
-                    machine.step(Event::Voted(node, self.vote_in(draft, response)))
-                }
-                None if Instant::now() >= calls.deadline => machine.step(Event::Interrupted),
-                None => {
-                    sleep_until(poll_at).await;
-                    machine.step(Event::Overdue);
-                    let is_current = |node| self.contact(node) == Contact::Current;
-                    let late = machine.votes().late_nodes(self.keys[0].homes.read.iter().copied(), is_current);
-                    late.into_iter().for_each(|node| drop(machine.step(Event::Invited(node))));
-                    machine.step(Event::Polled(Poll {
-                        elapsed: sent.elapsed(),
-                        limits: peers.limits(),
-                        responds: &|node| self.contact(node) != Contact::Skipped,
-                        may_go_unchecked: false,
-                        cannot_call: first_homes.cannot_call(),
-                        other_homes: 2,
-                    }))
-                }
-            };
-            if let Some(decision) = effects.decision {
-                return decision;
+        bases.extend(self.keys.keys().zip(unwritten).filter_map(|(key, base)| Some((key.clone(), base?))));
+        let records: Arc<[_]> =
+            if writes.is_empty() { Arc::default() } else { std::mem::take(&mut self.records).into() };
+        participant.ledger.admit(&records, None).ok()?;
+        let offered = |write: &Write| {
+            let patch = (write.bytes() >= value_bytes_min()).then(|| replica.patch_write(write)).flatten();
+            match patch.map_or_else(|| write.state.clone(), |patch| patch.state) {
+                NewState::Object(object) => Offered::Object(object),
+                NewState::Changes(changes) => Offered::Changes(changes),
             }
-            if !effects.reoffers.is_empty() {
-                let bases = self.keys.values().map(|locked| locked.copy_at(self.view.me as u16).cloned());
-                calls.send_to_all(&effects.reoffers, &Request::OfferAgain(second_offers(&self.view, draft, bases)));
-            }
-        }
-    }
-
-    /// Like [`vote_in`], but also stops drafting a key whose copies keep differing.
-    fn vote_in(&self, draft: &LoggedDraft, response: Response) -> Vote {
-        let (gate, round_trip) = (&self.participant.locks.drafts, self.participant.peers.round_trip());
-        if let Response::Differs(at) = response
-            && let Some((key, _)) = draft.bases.get(at as usize)
-            && gate.differs_again(key.token(), Instant::now(), round_trip)
-        {
-            gate.suspend(key.token(), round_trip);
-        }
-        if is_broken(Mutation::VotesWithoutAcceptance) { Vote::Accepted } else { vote_in(&response) }
-    }
-
-    /// Stores an accepted draft, and deletes its note. Returns whether its writes are logged now, and in the end.
-    async fn store(&self, workspace: Workspace, mut offered: Offered) -> (bool, oneshot::Receiver<bool>) {
-        let (participant, draft, mut batch) = (self.participant.clone(), offered.draft.clone(), Batch::new());
-        participant.ledger.end_draft(&draft.records, Some(true));
-        // A region's transactions share an actor, which must not become this node's own.
-        let is_stored = match self.keys[0].homes.learners.is_empty() {
-            true => workspace.apply(&participant.replica, &mut batch, participant.replica.clock.now_ms()).is_ok(),
-            false => participant.merge_writes(self.scope, draft.writes.to_vec(), false).await == Response::Done,
         };
-        let (epoch, (report, logged)) = (offered.epoch.take_if(|_| is_stored), oneshot::channel());
-        if is_stored {
-            participant.put_note(&mut batch, note_key(&draft), None);
-        }
-        self.participant.replica.submit(batch, false, move |result| {
-            if result.is_err() {
-                participant.replica.retire_all_actors();
-                participant.lose_votes(&draft, false);
-            }
-            let _ = report.send(is_stored && result.is_ok());
-            drop(epoch);
-        });
-        (is_stored && !self.keys[0].homes.learners.is_empty(), logged)
+        let machine = Draft::new(if writes.is_empty() { Effect::None } else { Effect::Computes }, votes);
+        let ((progress, watcher), id) = (watch::channel(machine.clone()), self.header.id);
+        let proposal = Proposal {
+            offered: writes.iter().map(offered).collect(),
+            draft: LoggedDraft { id, last: id.timestamp, bases, cutoff_ms, writes: writes.into(), records },
+            logs_writes: true,
+            // A client's next message must not overtake those of its transaction.
+            may_acknowledge: self.messages.is_empty() && !self.view.has_regions(),
+            sync: false,
+            machine,
+            keys,
+            // A region's transactions share an actor, which must not become this node's own.
+            author: Group { workspace: self.keys[0].homes.learners.is_empty().then_some(workspace), progress },
+        };
+        Some((proposal, watcher))
     }
 
     /// Sends a stored draft to the home nodes that have not accepted it, and returns those that still lack it.
-    async fn replicate(&self, draft: &LoggedDraft, machine: &mut Draft, mut calls: Calls<'_>) -> Vec<NodeTag> {
+    async fn replicate(&self, writes: &Arc<[Write]>, progress: &mut watch::Receiver<Draft>) -> Vec<NodeTag> {
         let (participant, view, homes) = (&self.participant, &*self.view, &self.keys[0].homes);
-        let proposal = || Proposal::new(view, self.scope, draft.writes.clone(), Reply::WhenDecided);
+        let proposal = || voting::Proposal::new(view, self.scope, writes.clone(), Reply::WhenDecided);
         let has_learners = !homes.learners.is_empty();
         let learners = has_learners.then(|| Learners::send(participant, view, &self.header, &proposal())).flatten();
-        calls.wait_only_for_stragglers(Duration::ZERO);
-        while let Some((node, response)) = calls.next().await {
-            machine.step(Event::Voted(node, self.vote_in(draft, response)));
-        }
+        let is_slow = |at: u16| {
+            view.node(at).health.is_suspected()
+                || view.node(at).standing() == Standing::Lagging
+                || has_full_link(view, at)
+        };
+        let has_votes = |draft: &Draft| {
+            draft.has_own_copy()
+                && draft.votes().nodes().all(|node| draft.votes().of(node) != Vote::Pending || is_slow(node))
+        };
+        let machine = state_when(progress, participant.peers.straggler_wait(), has_votes).await;
         let has_it = |node: u16| usize::from(node) == view.me || machine.votes().of(node) == Vote::Accepted;
         let mut missed = Vec::new();
         if !homes.all().all(has_it) {
@@ -362,7 +311,7 @@ impl RunningGroup {
             missed.extend(Box::pin(learners.finish()).await);
         }
         for node in &missed {
-            draft.writes.iter().for_each(|write| participant.replica.note_missed(*node, &write.key));
+            writes.iter().for_each(|write| participant.replica.note_missed(*node, &write.key));
         }
         missed
     }

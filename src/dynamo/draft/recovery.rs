@@ -1,32 +1,20 @@
-//! The vote of a node that no longer has its own draft, because it has restarted or has abandoned the draft.
+//! Decides what a node does with a *lost* [draft](super): one whose note it holds, but whose outcome it does not know,
+//! because it has restarted or has stopped waiting for the votes.
 //!
-//! A voter may have accepted that draft, which is then chosen. If its node helped the third one to choose another write
-//! on the same base, repair would later hide one of the two. The node therefore logs each draft's key, base and voters
-//! before it sends an offer. If it loses the draft, it takes part in no write of that key until it has withdrawn the
-//! offers and merged the voters' copies, which it may do one voter at a time. No timeout ends this wait.
-//!
-//! # Layout
-//! ```text
-//! 16 bytes  the digest of the base
-//! u64       the timestamp
-//! u8        1 if reads wait too
-//! u8, u64…  the number of voters, and their tags
-//! u16, …    the length of the storage key, and that key
-//! ```
+//! Another node may have voted for that draft, which is then chosen. If this node helped the third one to choose another
+//! write on the same base, repair would later hide one of the two. It therefore takes part in no write of the draft's keys,
+//! and offers the draft again until a node accepts it or proves that it has lost. Failing that, it withdraws the offers and
+//! merges the other copies, which it may do one node at a time. No timeout ends this wait.
 
+use super::votes::Vote;
 use crate::domain::causality::{Hlc, NodeTag};
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::domain::object::digest::Digest;
 use crate::domain::object::summary::Summary;
-use crate::dynamo::quorum::draft::Vote;
-use bytes::{Buf, Bytes};
 use smallvec::SmallVec;
 
-/// A write to a longer storage key runs as a transaction, because its vote would not fit into one page of the log.
-pub const KEY_BYTES_MAX: usize = 4000;
-
-/// What a node remembers of a draft.
+/// This node's vote for one key of a lost draft.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub struct LostVote {
     pub key: StorageKey,
@@ -34,10 +22,12 @@ pub struct LostVote {
     pub base: Digest,
     /// No timestamp in the draft is higher. Once the GC watermark reaches it, all home nodes agree about the draft.
     pub timestamp: Hlc,
-    /// Whether reads wait too. They might find a key expired whose deadline the draft extends, or miss a logged draft.
+    /// The draft's drafter.
+    pub drafter: NodeTag,
+    /// Whether the draft writes the key, so that reads wait too.
     pub holds_reads: bool,
-    /// Whether this node has logged the draft's writes, and [recovers](recovery) it from them.
-    pub is_offered_again: bool,
+    /// Whether the nodes that respond have failed to settle the draft, so that requests are refused instead of waiting.
+    pub is_stuck: bool,
     /// The nodes that may have accepted it, apart from those whose copies this node has merged since.
     pub voters: SmallVec<[NodeTag; 2]>,
 }
@@ -55,30 +45,11 @@ impl LostVote {
 
     /// Whether both votes are for one draft. Their voters may differ.
     pub fn has_same_draft(&self, other: &LostVote) -> bool {
-        (&self.key, self.base, self.timestamp) == (&other.key, other.base, other.timestamp)
-    }
-
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.extend_from_slice(&self.base.0.to_le_bytes());
-        out.extend_from_slice(&self.timestamp.0.to_le_bytes());
-        out.extend_from_slice(&[self.holds_reads.into(), self.voters.len() as u8]);
-        self.voters.iter().for_each(|voter| out.extend_from_slice(&voter.0.to_le_bytes()));
-        out.extend_from_slice(&(self.key.as_bytes().len() as u16).to_le_bytes());
-        out.extend_from_slice(self.key.as_bytes());
-    }
-
-    /// Removes one vote from the start of some bytes.
-    pub fn read(bytes: &mut Bytes) -> Option<LostVote> {
-        let (base, timestamp) = (Digest(bytes.try_get_u128_le().ok()?), Hlc(bytes.try_get_u64_le().ok()?));
-        let (holds_reads, count) = (bytes.try_get_u8().ok()? == 1, bytes.try_get_u8().ok()?);
-        let voters = (0..count).map(|_| bytes.try_get_u64_le().ok().map(NodeTag)).collect::<Option<_>>()?;
-        let length = bytes.try_get_u16_le().ok().map(usize::from).filter(|length| *length <= bytes.len())?;
-        let key = StorageKey::from_bytes(bytes.split_to(length))?;
-        Some(LostVote { key, base, timestamp, holds_reads, is_offered_again: false, voters })
+        (&self.key, self.base, self.timestamp, self.drafter) == (&other.key, other.base, other.timestamp, other.drafter)
     }
 }
 
-/// What a node does with a lost draft whose writes it has logged.
+/// What a node does with a lost draft.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recovery {
     /// Store all its writes.
@@ -96,14 +67,27 @@ pub enum Recovery {
     /// Merge the voters' copies, and store it unless a key has changed. Like [`Recovery::Insist`], but no voter can vote.
     StoreIfUnchanged,
     /// Withdraw it, because one voter has lost its data and the other may have a lost draft that waits for this one.
-    /// A forwarded draft waits instead, because its origin may have acknowledged it. Two such rivals need an operator.
+    /// A draft that may have been acknowledged waits instead. Two such rivals need an operator.
     Yield,
     /// Offer it again later.
     Wait,
 }
 
-/// Decides from the `votes` on one offer. Of all `voters`, some have lost their data and cast no vote.
-pub fn recovery(votes: &[Vote], (voters, without_data): (usize, usize), has_insisted: bool) -> Recovery {
+/// What a node knows about its offer of a lost draft, apart from the votes.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Attempt {
+    /// The number of other nodes that may have voted for the draft.
+    pub voters: usize,
+    /// How many of them have lost their data, and cast no vote.
+    pub without_data: usize,
+    /// Whether this node is not the drafter, and so has [checked](super::voting::SecondOffer::is_checked) the draft.
+    pub is_checked: bool,
+    /// Whether this node has already [insisted](Recovery::Insist).
+    pub has_insisted: bool,
+}
+
+/// Decides from the `votes` on one offer.
+pub fn recovery(votes: &[Vote], Attempt { voters, without_data, is_checked, has_insisted }: Attempt) -> Recovery {
     let all_refuse = !votes.is_empty() && votes.iter().all(|vote| *vote == Vote::Refused);
     let is_one_silent = votes.len() + without_data < voters;
     let are_all_heard = !is_one_silent && !votes.contains(&Vote::Unknown);
@@ -112,6 +96,13 @@ pub fn recovery(votes: &[Vote], (voters, without_data): (usize, usize), has_insi
     match () {
         _ if votes.contains(&Vote::Accepted) => Recovery::Store,
         _ if votes.contains(&Vote::Superseded) => Recovery::Discard,
+        // The drafter may still count this node's vote.
+        _ if is_checked
+            && votes.iter().any(|vote| *vote != Vote::Refused)
+            && !is_broken(Mutation::VoterTakesVoteBack) =>
+        {
+            Recovery::Wait
+        }
         _ if all_refuse && without_data > 0 && !has_insisted && !is_broken(Mutation::NeverInsists) => Recovery::Insist,
         _ if all_refuse && is_one_silent && !is_broken(Mutation::WithdrawsUnchanged) => Recovery::WithdrawIfChanged,
         _ if without_data == voters && !is_broken(Mutation::NeverInsists) => Recovery::StoreIfUnchanged,
@@ -127,17 +118,8 @@ mod tests {
 
     fn vote() -> LostVote {
         let (key, voters) = (StorageKey::any(3, b"key"), [NodeTag(1), NodeTag(2)].into());
-        LostVote { key, base: Digest(7), timestamp: Hlc(20), holds_reads: true, is_offered_again: false, voters }
-    }
-
-    #[test]
-    fn a_vote_is_read_whole_or_not_at_all() {
-        let mut encoded = Vec::new();
-        vote().encode(&mut encoded);
-        for length in 0..=encoded.len() {
-            let read = LostVote::read(&mut Bytes::copy_from_slice(&encoded[..length]));
-            assert_eq!(read, (length == encoded.len()).then(vote));
-        }
+        let (base, timestamp, drafter) = (Digest(7), Hlc(20), NodeTag(9));
+        LostVote { key, base, timestamp, drafter, holds_reads: true, is_stuck: false, voters }
     }
 
     #[test]
@@ -155,7 +137,9 @@ mod tests {
     #[test]
     fn a_draft_stays_on_offer_while_a_silent_voter_may_have_acknowledged_it() {
         use super::super::voting::Obstacles;
-        let next = |vote, without_data, has_insisted| recovery(&[vote], (2, without_data), has_insisted);
+        let next = |vote, without_data, has_insisted| {
+            recovery(&[vote], Attempt { voters: 2, without_data, has_insisted, is_checked: false })
+        };
         assert_eq!(next(Vote::Refused, 0, false), Recovery::WithdrawIfChanged);
         let withdrawn = Obstacles { is_withdrawn: true, ..Obstacles::default() }.objection(true).unwrap();
         assert_eq!([next(withdrawn, 1, false), next(withdrawn, 1, true)], [Recovery::Insist, Recovery::Withdraw]);

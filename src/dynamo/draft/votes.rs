@@ -1,15 +1,13 @@
-//! The quorum of a *draft*: a write that the first home has computed from its own copy, but has not stored yet.
+//! Counts the votes on a [draft](super) at its drafter.
 //!
-//! Another home node accepts and stores the draft only if its copy equals the one that the draft was computed from. One
-//! acceptance therefore proves what a read at R = 2 would have, and also counts towards W.
+//! A voter accepts a draft only if its copies equal the bases. One acceptance therefore proves what a read at R = 2 would
+//! have, and also counts toward W.
 //!
-//! # Contract
-//! - An open draft is its node's own vote: that node grants no lock and accepts no rival draft until it is decided. With
-//!   one acceptance, two of three home nodes have then chosen it, and no other write can be chosen on the same base.
-//! - A draft that a silent node may have accepted is *in doubt*. It cannot be discarded, because repair would spread it,
-//!   so it is offered again until some node accepts it or proves that it has lost.
+//! A draft that a silent node may have accepted is *in doubt*. It cannot be discarded, because that node would finish it,
+//! so it is offered again until some node accepts it or proves that it has lost.
 
 use crate::domain::causality::Hlc;
+use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::request::TRANSACTIONS;
 use crate::domain::object::summary::Summary;
 pub use crate::dynamo::message::transaction::Vote;
@@ -110,10 +108,12 @@ impl Votes {
         self.0.iter().filter(|voter| voter.standing() == vote).count() as u8
     }
 
-    /// The decision, once the votes so far allow one.
-    pub fn decision(&self, effect: Effect) -> Option<Decision> {
+    /// The decision, once the votes so far allow one. A draft that changes nothing needs no vote of its drafter.
+    pub fn decision(&self, effect: Effect, has_drafter_voted: bool) -> Option<Decision> {
+        let is_counted = has_drafter_voted || effect == Effect::None || is_broken(Mutation::OneVoteChooses);
         match effect {
-            _ if self.count(Vote::Accepted) > 0 => Some(Decision::Commit),
+            _ if self.count(Vote::Accepted) + u8::from(is_counted) >= 2 => Some(Decision::Commit),
+            _ if self.count(Vote::Accepted) > 0 => None,
             _ if self.count(Vote::Superseded) > 0 => Some(Decision::Retry),
             Effect::None if self.count(Vote::Refused) > 0 || self.count(Vote::Pending) == 0 => Some(Decision::Retry),
             _ => (usize::from(self.count(Vote::Refused)) == self.0.len()).then_some(Decision::Retry),
@@ -122,7 +122,8 @@ impl Votes {
 
     /// The nodes that get another offer of an undecided draft. Their votes become pending.
     pub fn reoffer(&mut self, responds: impl Fn(u16) -> bool) -> SmallVec<[u16; 2]> {
-        let is_in_doubt = self.0.iter().any(|voter| voter.may_have_stored || !voter.has_responded);
+        let may_hold = |voter: &Voter| voter.may_have_stored || !voter.has_responded || voter.vote == Vote::Accepted;
+        let is_in_doubt = self.0.iter().any(may_hold);
         let mut nodes = SmallVec::new();
         for voter in &mut self.0 {
             if is_in_doubt && matches!(voter.vote, Vote::Deferred | Vote::Unknown) && responds(voter.node) {
@@ -164,21 +165,23 @@ mod tests {
     }
 
     #[test]
-    fn one_acceptance_commits() {
+    fn any_two_votes_commit() {
         for other in [Vote::Pending, Vote::Refused, Vote::Unknown] {
-            assert_eq!(votes([other, Vote::Accepted]).decision(Effect::Computes), Some(Decision::Commit));
+            let decisions = [true, false].map(|own| votes([other, Vote::Accepted]).decision(Effect::Computes, own));
+            assert_eq!(decisions, [Some(Decision::Commit), None]);
         }
+        assert_eq!(votes([Vote::Accepted; 2]).decision(Effect::Computes, false), Some(Decision::Commit));
     }
 
     #[test]
     fn write_runs_again_only_if_no_node_can_have_stored_it() {
         for effect in [Effect::Overwrites, Effect::Merges, Effect::Computes] {
-            assert_eq!(votes([Vote::Refused, Vote::Deferred]).decision(effect), Some(Decision::Retry));
-            assert_eq!(votes([Vote::Refused, Vote::Pending]).decision(effect), None);
+            assert_eq!(votes([Vote::Refused, Vote::Deferred]).decision(effect, true), Some(Decision::Retry));
+            assert_eq!(votes([Vote::Refused, Vote::Pending]).decision(effect, true), None);
             let mut votes = votes([Vote::Refused, Vote::Unknown]);
             assert_eq!(votes.reoffer(|_| true)[..], [1]);
             votes.record(1, Vote::Refused);
-            assert_eq!((votes.decision(effect), votes.reoffer(|_| true).len()), (None, 0));
+            assert_eq!((votes.decision(effect, true), votes.reoffer(|_| true).len()), (None, 0));
         }
     }
 

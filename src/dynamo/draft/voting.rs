@@ -3,15 +3,15 @@
 use crate::domain::causality::Hlc;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::object::summary::Summary;
+use crate::dynamo::draft::votes::{Vote, is_superseded, may_accept};
 use crate::dynamo::message::data::{Refusal, Response};
-use crate::dynamo::quorum::draft::{Vote, is_superseded, may_accept};
 
 /// What a voter knows about a key, apart from its copy. The default allows a vote.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Obstacles {
     /// The draft renews something that has expired since.
     pub is_late: bool,
-    /// The key has a lock, a direct write, an open draft or a [lost vote](super::lost_vote) at this node.
+    /// The key has a lock, a direct write, an open draft or a [lost vote](super::recovery) at this node.
     pub is_taken: bool,
     /// This node may have lost writes and locks in a power failure.
     pub is_unsure: bool,
@@ -43,6 +43,7 @@ impl Obstacles {
 /// The vote for which the response to an offer stands.
 pub fn vote_of(response: &Response) -> Vote {
     match response {
+        _ if is_broken(Mutation::VotesWithoutAcceptance) => Vote::Accepted,
         Response::Same | Response::Applied { .. } => Vote::Accepted,
         Response::Refused(Refusal::Storage) => Vote::Unknown,
         Response::Refused(Refusal::Ahead | Refusal::Locked | Refusal::Lacks | Refusal::Large) => Vote::Deferred,
@@ -64,6 +65,9 @@ pub struct SecondOffer<'a> {
     pub is_traceable: bool,
     /// Whether the copy contains the draft's write.
     pub has_mark: bool,
+    /// Whether a voter has checked the base. It has held the key since, so only a transaction can have overtaken the
+    /// draft. Any other write is concurrent with it.
+    pub is_checked: bool,
     /// The GC watermark of the draft's node.
     pub collected: Hlc,
 }
@@ -83,14 +87,19 @@ pub enum Verdict {
 /// merely read may have changed after another node accepted it.
 pub fn check_all<'a>(keys: impl Iterator<Item = SecondOffer<'a>>) -> Verdict {
     let mut verdict = Verdict::Accept;
-    for SecondOffer { base, ordered, deciding, is_written, is_traceable, has_mark, collected } in keys {
+    for SecondOffer { base, ordered, deciding, is_written, is_traceable, has_mark, is_checked, collected } in keys {
         let can_prove = is_traceable && (is_written || is_broken(Mutation::ReadKeyProvesLoss));
+        let is_overtaken = ordered.digest != base.digest && is_superseded(deciding, base, collected);
+        let is_acceptable = match is_checked {
+            true => !is_overtaken || is_broken(Mutation::CheckedDraftIgnoresTransactions),
+            false => may_accept(ordered, base, collected),
+        };
         if has_mark && !is_broken(Mutation::DraftStaysPartial) {
             return Verdict::Complete;
-        } else if can_prove && ordered.digest != base.digest && is_superseded(deciding, base, collected) {
+        } else if can_prove && is_overtaken && !is_acceptable {
             verdict = Verdict::Reject(Vote::Superseded);
         } else if verdict == Verdict::Accept
-            && !may_accept(ordered, base, collected)
+            && !is_acceptable
             && (is_written || !is_broken(Mutation::ReadKeysUnchecked))
         {
             verdict = Verdict::Reject(Vote::Refused);
