@@ -298,10 +298,13 @@ fn draft_that_empties_a_barely_large_list_survives_a_silent_voter() {
     run_history(history, None).unwrap();
 }
 
+/// A value that a draft's note does not hold.
+const LARGE_BYTES: usize = 70_000;
+
 /// Kills the first home node while both voters may have its draft, although neither has received it.
-fn lose_a_vote(run: &mut Run) -> Result<Fault, String> {
+fn lose_a_vote(run: &mut Run, bytes: usize) -> Result<Fault, String> {
     let [first, ..] = homes(run);
-    run.ask(first, &["SET", "k", "a"])?;
+    run.ask(first, &["SET", "k", &"a".repeat(bytes)])?;
     run.pass(ROUND_TRIP_MS)?;
     let (cut, kill) = (Fault::Split(vec![first]), Fault::Down(first, End::Crashed(0.0)));
     run.send(first, &["APPEND", "k", "+"]);
@@ -317,17 +320,32 @@ fn lost_votes(run: &mut Run, node: usize) -> Result<bool, String> {
 }
 
 #[test]
+fn lost_draft_is_finished_with_one_voter() {
+    let history = || {
+        let mut run = cluster(3)?;
+        let [_, second, third] = homes(&run);
+        let kill = lose_a_vote(&mut run, 1)?;
+        run.begin(&Fault::Down(third, End::Crashed(0.0)));
+        run.end(&kill);
+        run.pass(5_000)?;
+        assert_eq!(run.ask(second, &["APPEND", "k", "b"])?, Value::Integer(3));
+        Ok(())
+    };
+    run_history(history, None).unwrap();
+}
+
+#[test]
 fn lost_vote_is_settled_as_soon_as_its_voters_are_reachable() {
     let history = || {
         let mut run = cluster(3)?;
         let [first, second, third] = homes(&run);
-        let kill = lose_a_vote(&mut run)?;
+        let kill = lose_a_vote(&mut run, LARGE_BYTES)?;
         run.end(&kill);
         assert!(run.wait(5_000, |run| run.machines[first].is_up())?);
         run.pass(10 * ROUND_TRIP_MS)?;
         run.begin(&Fault::Split(vec![second]));
         run.pass(3_000)?;
-        assert_eq!(run.ask(third, &["APPEND", "k", "b"])?, Value::Integer(2));
+        assert_eq!(run.ask(third, &["APPEND", "k", "b"])?, Value::Integer(LARGE_BYTES as i64 + 1));
         Ok(())
     };
     run_history(history, None).unwrap();
@@ -338,7 +356,7 @@ fn lost_vote_is_settled_by_voters_that_are_reachable_in_turn() {
     let history = || {
         let mut run = cluster(3)?;
         let [first, second, third] = homes(&run);
-        let (kill, absence) = (lose_a_vote(&mut run)?, Fault::Split(vec![third]));
+        let (kill, absence) = (lose_a_vote(&mut run, LARGE_BYTES)?, Fault::Split(vec![third]));
         run.begin(&absence);
         run.end(&kill);
         run.pass(3_000)?;
@@ -346,7 +364,7 @@ fn lost_vote_is_settled_by_voters_that_are_reachable_in_turn() {
         run.begin(&Fault::Down(second, End::Crashed(0.0)));
         run.end(&absence);
         run.pass(5_000)?;
-        assert_eq!(run.ask(third, &["APPEND", "k", "b"])?, Value::Integer(2));
+        assert_eq!(run.ask(third, &["APPEND", "k", "b"])?, Value::Integer(LARGE_BYTES as i64 + 1));
         Ok(())
     };
     run_history(history, None).unwrap();

@@ -44,6 +44,7 @@ mod model_node;
 mod moves;
 mod one_fault;
 mod one_round_histories;
+mod durable_model;
 mod one_round_model;
 mod operator;
 mod panics;
@@ -303,6 +304,7 @@ fn every_mutation_has_seeds_a_scripted_history_or_a_model() {
     let has_history = |rule: &Mutation| scripted_histories().any(|(needed, _)| needed == rule);
     let has_model = |rule: &Mutation| {
         one_round_model::MUTATIONS.iter().any(|(modeled, ..)| modeled == rule)
+            || durable_model::MUTATIONS.iter().any(|(modeled, ..)| modeled == rule)
             || read_lease_model::MUTATIONS.iter().any(|(modeled, ..)| modeled == rule)
     };
     let is_unproven = |rule: &Mutation| !has_seeds(rule) && !has_history(rule) && !has_model(rule);

@@ -27,7 +27,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::StorageKey;
 use crate::dynamo::message::operation::{Edit, Failure, Operation, Outcome, Work};
 use crate::dynamo::message::pops::{Message, Pop, PopId};
-use crate::dynamo::message::transaction::{GroupHeader, GroupId, Request, decode, encode};
+use crate::dynamo::message::transaction::{GroupHeader, GroupId, decode, encode};
 use crate::peer::link::Link;
 use crate::replica::Replica;
 use crate::replica::gc::in_flight::EpochGuard;

@@ -3,7 +3,6 @@
 use super::Coordinator;
 use super::request::catch_up::copy_at;
 use super::request::placement;
-use super::request::remote_writes::Evidence;
 use crate::domain::key::StorageKey;
 use crate::domain::object::Object;
 use crate::membership::view::View;
@@ -78,19 +77,6 @@ impl Coordinator {
         let id = |tag| view.node_of_tag(tag).map_or_else(|| tag.to_string(), |node| node.id.to_string());
         let locked_by = self.participant.lock_holder(&view, &key).await.map(id);
         Explanation { slot: key.token().slot(), partition: partition.0, replicas, locked_by }
-    }
-
-    /// Returns the number of home nodes that have a write, and the total number of home nodes.
-    pub(super) async fn holders(self: &Arc<Self>, key: &StorageKey, write: &Evidence) -> (u8, u8) {
-        let view = self.view();
-        let homes = view.read_homes(key);
-        let asking: Vec<_> =
-            homes.iter().map(|node| spawn(self.clone().copy_at(view.clone(), *node, key.clone()))).collect();
-        let mut holders = 0;
-        for asked in asking {
-            holders += u8::from(matches!(asked.await, Ok(Ok(object)) if write.is_in(&object)));
-        }
-        (holders, u8::try_from(homes.len()).unwrap_or(u8::MAX))
     }
 
     async fn copy_at(self: Arc<Self>, view: Arc<View>, node: u16, key: StorageKey) -> Result<Object, String> {

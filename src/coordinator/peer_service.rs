@@ -307,6 +307,9 @@ async fn serve_slow(
                 answer.send(stability.position_message().unwrap_or_default());
             }
         }
+        RequestKind::Misses => {
+            answer.send(node.report_misses().await.map(|misses| encode(&misses)).unwrap_or_default())
+        }
         RequestKind::Fsync => answer.send(vec![u8::from(stability.fsync_now().await)]),
         RequestKind::Subscriptions => answer.send(surveyed_body(&node.pubsub.survey_here(&Survey::read(body)?))),
         RequestKind::Status => answer.send(node.inquiries.serve_status(read(body)?)),

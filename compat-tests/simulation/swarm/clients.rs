@@ -50,9 +50,7 @@ pub struct Pair {
     pub exception: Option<Exception>,
     /// The commands that recreate what such a pair held after recovery, and the index at which its new history begins.
     pub sequel: Option<(Operation, usize)>,
-    /// The length of the history before its first write that a power cut has left in doubt. The rest is excused only if
-    /// it fails the check.
-    pub before_surfacing: Option<usize>,
+
     is_volunteer: bool,
     /// When the first blocking pop began whose element may be put back at any time.
     doubtful_pop: Cell<Option<Duration>>,
@@ -214,7 +212,7 @@ impl Clients {
             operations: Vec::new(),
             exception: None,
             sequel: None,
-            before_surfacing: None,
+
             is_volunteer: false,
             doubtful_pop: Cell::new(None),
             before_put_back: None,
@@ -384,13 +382,7 @@ impl Clients {
         let opacity = |operation: &Operation| {
             (operation.replies.is_none() && operation.action.needs_reply()).then_some(Exception::MissingReply)
         };
-        // A transaction is decided before its keys are served again, so only a plain write can turn up later.
-        let may_surface = |operation: &Operation| {
-            operation.replies.is_none() && operation.action.form == Form::Write && terms.may_surface(operation.sent)
-        };
-        if operations.iter().any(may_surface) {
-            pair.before_surfacing.get_or_insert(pair.operations.len());
-        }
+
         let has_popped = |pop: &Operation| {
             pop.action.blocks() && pop.action.needs_reply() && pop.replies.as_deref() != Some(&[Value::Nil][..])
         };

@@ -51,30 +51,23 @@ impl Judge {
         self.models.values_mut().for_each(Model::reset);
         let (mut report, shift_s) = (Report::default(), now_s() - EPOCH_S as i64);
         let mut exceptions = Vec::new();
-        for Pair { workload, mut operations, sequel, mut exception, before_surfacing, .. } in pairs {
+        for Pair { workload, mut operations, sequel, exception, .. } in pairs {
             let model = self.models.get_mut(&workload.kind.model).expect("the model is running");
             let second = sequel.map(|(recreation, at)| {
                 let recreation = with_shifted_deliveries(recreation, shift_s);
                 let start = model.step(&State::default(), &workload.keys, &shifted(recreation, shift_s));
                 (start.expect("it has no replies to compare"), operations.split_off(at))
             });
-            let second = second.map(|(start, operations)| (start, operations, None));
-            for (start, operations, excused_from) in
-                [(State::default(), operations, before_surfacing)].into_iter().chain(second)
-            {
-                let mut violation_in = |operations: &[Operation]| {
-                    let mut checker = Checker::new(workload.keys.clone(), workload.kind.bytes);
-                    checker.start = start.clone();
-                    checker.record(operations.iter().map(|operation| shifted(operation.clone(), shift_s)).collect());
-                    let window = checker.check(model).err()?;
-                    Some(Violation { keys: workload.keys.clone(), in_doubt: checker.in_doubt().count(), window })
-                };
-                let mut violation = violation_in(&operations);
-                if violation.is_some()
-                    && let Some(promised) = excused_from.and_then(|length| operations.get(..length))
-                {
-                    (violation, exception) = (violation_in(promised), Some(Exception::SurfacingWrite));
-                }
+            for (start, operations) in [(State::default(), operations)].into_iter().chain(second) {
+                let mut checker = Checker::new(workload.keys.clone(), workload.kind.bytes);
+                checker.start = start;
+                checker.record(operations.iter().map(|operation| shifted(operation.clone(), shift_s)).collect());
+                let window = checker.check(model).err();
+                let violation = window.map(|window| Violation {
+                    keys: workload.keys.clone(),
+                    in_doubt: checker.in_doubt().count(),
+                    window,
+                });
                 report.operations.extend(operations);
                 if let Some(violation) = violation {
                     let is_undecided = violation.in_doubt >= HARD_IN_DOUBT && violation.window.starts_with(GAVE_UP);

@@ -46,6 +46,11 @@ pub fn run(scenario: &Scenario) -> Result<Record, String> {
     if !setup.regions.is_empty() {
         establish_regions(&mut run, setup)?;
     }
+    if setup.appendfsync == "always" {
+        // A power cut can then come between an offer and the fsyncs of its votes.
+        let times = [2, 25, 8, 60].into_iter().cycle().skip((scenario.seed % 4) as usize);
+        run.machines.iter().zip(times).for_each(|(machine, fsync_ms)| machine.host.set_fsync_ms(fsync_ms));
+    }
     if setup.shares_first_homes {
         ["0", "1"].into_iter().try_for_each(|database| run.set_option(database, "FIRST-HOMES", "shared"))?;
     }

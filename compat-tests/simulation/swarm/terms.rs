@@ -33,9 +33,7 @@ pub enum Exception {
     LostMajority,
     /// Without DW, a key was written in the second before all machines lost power (durability.md).
     Blackout,
-    /// With DW 2 or `appendfsync always`, a write that a power cut and another fault have left in doubt returns later
-    /// (durability.md).
-    SurfacingWrite,
+
     /// An element is put back after two faults or a crash have interrupted a blocking pop (queues.md).
     InterruptedPop,
     /// In a local or regional database, a write in doubt races with a deadline (regions.md).
@@ -50,9 +48,7 @@ impl Exception {
         match self {
             Exception::LostMajority => "unchecked pairs: a key was written without a majority",
             Exception::Blackout => "unchecked pairs: all machines lost power before an fsync",
-            Exception::SurfacingWrite => {
-                "unchecked pairs: a wrong answer followed a write that a power cut left in doubt"
-            }
+
             Exception::InterruptedPop => "unchecked pairs: a popped element was put back",
             Exception::DeadlineInDoubt => "unchecked pairs: a write in doubt raced with a deadline",
             Exception::MissingReply => "unchecked pairs: only a lost reply shows what changed",
@@ -82,7 +78,7 @@ pub struct Terms {
     suspensions: Vec<(usize, Range<Duration>)>,
     /// When the latest fault began.
     last_fault: Duration,
-    last_power_cut: Duration,
+
     /// Each node that crashed, and the period for which it may have forgotten the replies that it sent.
     crashes: Vec<(usize, Range<Duration>)>,
     /// Whether the ring may be changing, which needs more nodes than a stable ring does.
@@ -113,9 +109,7 @@ impl Terms {
         if let Trouble::Suspended(node, _) = trouble {
             self.suspensions.push((*node, now..Duration::MAX));
         }
-        if matches!(trouble, Trouble::Down(_, Crash::PowerCut | Crash::Blackout)) {
-            self.last_power_cut = now;
-        }
+
         self.faults.push((trouble.clone(), None));
     }
 
@@ -204,11 +198,6 @@ impl Terms {
     fn felt_since(&self, since: Duration) -> Vec<Trouble> {
         let rebuilding = self.rebuilds.iter().filter(|(_, at)| since <= **at);
         self.recent(since).cloned().chain(rebuilding.map(|(node, _)| Trouble::Down(*node, Crash::Wipe))).collect()
-    }
-
-    /// Whether a write that was sent at this time, and is now in doubt, may return as a sibling.
-    pub fn may_surface(&self, sent: Duration) -> bool {
-        self.is_durable && self.last_power_cut >= sent && self.faulty_since(sent).len() > 1
     }
 
     /// Whether a node may have lost track of an attempt of a blocking pop in this period.

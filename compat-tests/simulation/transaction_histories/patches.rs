@@ -20,6 +20,7 @@ fn with_string(bytes: usize) -> Result<(Script, [usize; 3]), String> {
     let [first, second, third] = script.run.preference_list("key")[..] else { unreachable!("three nodes") };
     script.run.ask(first, &["SET", "key", &"x".repeat(bytes)])?;
     script.slow_down_all(30)?;
+    script.node(first).expect("the node is running").routing.set_enabled(false);
     Ok((script, [first, second, third]))
 }
 

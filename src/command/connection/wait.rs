@@ -24,7 +24,7 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
     let caller = context.session.caller.clone();
     let others = copies(context).saturating_sub(1);
     if !context.may_wait {
-        let count = async move { Reply::number(caller.acks.wait(replicas, Some(Duration::ZERO), others).await) };
+        let count = async move { Reply::number(caller.acks.standing().unwrap_or(others)) };
         return Ok(Step::Wait(Box::pin(count)));
     }
     let (server, client) = (context.server.clone(), context.session.client.share());
@@ -38,7 +38,7 @@ pub fn wait(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, R
             how = client.unblocked() => how,
         };
         match unblocked {
-            Unblock::TimedOut => Reply::number(caller.acks.wait(replicas, Some(Duration::ZERO), others).await),
+            Unblock::TimedOut => Reply::number(caller.acks.standing().unwrap_or(others)),
             Unblock::WithError => Reply::error(UNBLOCKED),
         }
     })))

@@ -274,6 +274,7 @@ impl<A: Author> Round<A> {
         let participant = &self.setting.participant;
         let (gate, key) = (&participant.locks.drafts, proposal.key().token());
         participant.drafts_refused.fetch_add(1, Relaxed);
+        tracing::debug!(key = ?proposal.key(), ?response, "a voter has refused a draft");
         let is_lasting = match response {
             Response::Refused(Refusal::Ahead) => gate.differs_again(key, Instant::now(), round_trip),
             // Transactions with locks would cause more of these refusals.

@@ -185,6 +185,7 @@ impl Voter {
             last: offers.last,
             now_ms: replica.clock.now_ms(),
             is_unsure: participant.is_unsure(),
+            is_transaction: offers.is_transaction,
             serving: Serving::new(replica, offers.terms.len(), true, terms),
             has_stored_early: false,
         };
@@ -275,6 +276,7 @@ struct Ballot<'a> {
     last: Hlc,
     now_ms: u64,
     is_unsure: bool,
+    is_transaction: bool,
     serving: Serving<'a>,
     /// Whether the drafter's earlier drafts have already been asked to make way.
     has_stored_early: bool,
@@ -394,7 +396,11 @@ impl<'a> Ballot<'a> {
         if is_patch(object) {
             *object = replica.expand(&write.key, object).ok_or(Refusal::Lacks)?;
         }
-        if replica.is_slow_to_merge(&write.key, object) { Err(Refusal::Large) } else { Ok(()) }
+        let is_slow = match self.is_transaction {
+            true => replica.replaces_large_collection(write),
+            false => replica.is_slow_to_merge(&write.key, object),
+        };
+        if is_slow { Err(Refusal::Large) } else { Ok(()) }
     }
 
     /// Stores a draft that comes with its drafter's vote. Returns false if a recovery has to complete it.

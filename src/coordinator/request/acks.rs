@@ -1,7 +1,8 @@
 //! WAIT and WAITAOF: tracks the acknowledgements of a connection's writes, and confirms their replicas.
 //!
 //! Redis counts the replicas of a primary. Here the coordinator's own copy plays the role of the primary, so a write
-//! that all N home nodes have acknowledged counts as N−1.
+//! that all N home nodes have acknowledged counts as N−1. As in Redis, both commands cover all earlier writes of the
+//! connection, including those on which they have reported before.
 
 use super::in_flight_batch::InFlightBatch;
 use super::remote_writes::RemoteWrites;
@@ -21,13 +22,13 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 /// The maximum number of batches that are tracked while their acknowledgements are incomplete. Beyond that, the oldest
 /// batch is counted with the acknowledgements that it has.
 const ROUNDS_MAX: usize = 64;
 
-/// How often WAIT polls the replicas of forwarded writes.
+/// The pause before WAIT asks a node again that could not count the replicas of its writes.
 const CONFIRM_EVERY: Duration = Duration::from_millis(20);
 
 /// How long the nodes have for their fsyncs before the coordinator looks for further copies.
@@ -60,35 +61,14 @@ pub struct Relayed {
     pub messages: Vec<Published>,
 }
 
-/// Writes that may get more acknowledgements.
-#[derive(Clone)]
-enum Open {
-    Batch(Arc<InFlightBatch>),
-    Remote(Arc<RemoteWrites>),
-}
-
-impl Open {
-    /// See [`RemoteWrites::add_homes`].
-    fn add_homes(&self, nodes: &mut BTreeSet<NodeTag>) -> bool {
-        matches!(self, Open::Remote(writes) if writes.add_homes(nodes))
-    }
-
-    /// See [`InFlightBatch::acknowledged`].
-    fn acknowledged(&self) -> (Option<usize>, bool) {
-        match self {
-            Open::Batch(in_flight) => in_flight.acknowledged(),
-            Open::Remote(writes) => (writes.acknowledged(), writes.is_settled()),
-        }
-    }
-}
-
 #[derive(Default)]
 struct Log {
-    /// The lowest number of acknowledgements among the finished writes that WAIT reports on.
+    /// The lowest number of acknowledgements among the finished writes. Only a stable cluster raises it.
     least: Option<usize>,
-    /// Whether WAIT has reported on them. Repeated calls do so again, and only the next write starts a new series.
-    is_reported: bool,
-    open: VecDeque<Open>,
+    /// The direct writes that may get more acknowledgements.
+    open: VecDeque<Arc<InFlightBatch>>,
+    /// The other plain writes whose final number of replicas is not known yet, by the node that has run them.
+    remote: Vec<RemoteWrites>,
     /// The transactions that were acknowledged before they were applied, by executor.
     receipts: Vec<Receipt>,
     /// The writes that WAITAOF has to cover, or `None` before the first write.
@@ -100,30 +80,20 @@ struct Log {
 /// The writes that WAITAOF reports on. A WAIT in between does not affect them.
 #[derive(Clone, Copy)]
 struct Unsynced {
-    /// The lowest number of acknowledgements among these writes.
-    least: Option<usize>,
     /// When the first of them ended, in Unix milliseconds.
     since_ms: u64,
     /// Whether WAITAOF has reported on them. The next write then starts a new series.
     is_reported: bool,
 }
 
-type Finished = fn(&Log) -> Option<usize>;
-
 impl Log {
     fn fold(&mut self, acknowledged: Option<usize>) {
         self.least = [self.least, acknowledged].into_iter().flatten().min();
-        if let Some(unsynced) = &mut self.unsynced {
-            unsynced.least = [unsynced.least, acknowledged].into_iter().flatten().min();
-        }
     }
 
     fn begin_write(&mut self) {
-        if std::mem::take(&mut self.is_reported) {
-            self.least = None;
-        }
         if self.unsynced.is_none_or(|unsynced| unsynced.is_reported) {
-            self.unsynced = Some(Unsynced { least: None, since_ms: wall_ms(), is_reported: false });
+            self.unsynced = Some(Unsynced { since_ms: wall_ms(), is_reported: false });
             self.replicas = Some(BTreeSet::new());
         }
     }
@@ -135,35 +105,39 @@ impl Log {
             if !settled && self.open.len() <= ROUNDS_MAX {
                 return;
             }
-            self.replicas.take_if(|nodes| !in_flight.add_homes(nodes));
+            self.replicas = None;
             self.open.pop_front();
             self.fold(acknowledged);
         }
     }
 
-    /// The open writes about which the home nodes have to be asked.
-    fn away(&self) -> Vec<Arc<RemoteWrites>> {
-        let unsettled = |open: &Open| match open {
-            Open::Remote(writes) if !writes.is_settled() => Some(writes.clone()),
-            _ => None,
-        };
-        self.open.iter().filter_map(unsettled).collect()
+    fn add_remote(&mut self, writes: RemoteWrites) {
+        self.begin_write();
+        match self.remote.iter_mut().find(|known| known.node == writes.node) {
+            Some(known) => known.merge(&writes),
+            None => self.remote.push(writes),
+        }
     }
 
-    /// The fewest acknowledgements among the open batches and the finished writes that `finished` selects.
-    fn standing(&self, finished: Finished) -> Option<usize> {
-        let logged = self.receipts.iter().map(Receipt::replicas_at_reply);
-        self.open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(logged).chain(finished(self)).min()
+    /// The fewest acknowledgements among all writes.
+    fn standing(&self) -> Option<usize> {
+        let logged = self
+            .receipts
+            .iter()
+            .map(Receipt::replicas_at_reply)
+            .chain(self.remote.iter().map(RemoteWrites::replicas_at_reply));
+        self.open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(logged).chain(self.least).min()
     }
 }
 
 impl AckLog {
     /// Adds the writes of a group in which this connection took part.
     pub(in crate::coordinator) fn include(&self, group: &AckLog) {
-        let (least, open) = {
+        let (least, open, remote) = {
             let log = group.log.lock();
-            (log.least, log.open.clone())
+            (log.least, log.open.clone(), log.remote.clone())
         };
+        remote.into_iter().for_each(|writes| self.note_remote(writes));
         least.into_iter().for_each(|least| self.note_ended(least));
         open.into_iter().for_each(|open| self.note_open(open));
         group.receipts().into_iter().for_each(|receipt| self.note_receipt(receipt));
@@ -212,8 +186,9 @@ impl AckLog {
 
     /// Empties the log. Writes that are still in flight count with the acknowledgements that they have.
     pub fn take_relayed(&self) -> Relayed {
-        let Log { least, open, receipts, .. } = std::mem::take(&mut *self.log.lock());
-        let least = open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(least).min();
+        let Log { least, open, remote, receipts, .. } = std::mem::take(&mut *self.log.lock());
+        let remote = remote.iter().map(RemoteWrites::replicas_at_reply);
+        let least = open.iter().filter_map(|in_flight| in_flight.acknowledged().0).chain(remote).chain(least).min();
         Relayed { least, receipts, messages: self.relayed.lock().as_mut().map(std::mem::take).unwrap_or_default() }
     }
 
@@ -225,17 +200,27 @@ impl AckLog {
 
     /// Remembers a batch that wrote something.
     pub(in crate::coordinator) fn note(&self, in_flight: Arc<InFlightBatch>) {
-        if let Some(writes) = in_flight.take_remote_writes() {
-            self.note_remote(writes);
-        }
-        self.note_open(Open::Batch(in_flight));
+        let mut log = self.log.lock();
+        in_flight.take_remote_writes(|writes| log.add_remote(writes));
+        drop(log);
+        self.note_open(in_flight);
     }
 
     pub(super) fn note_remote(&self, writes: RemoteWrites) {
-        self.note_open(Open::Remote(Arc::new(writes)));
+        self.log.lock().add_remote(writes);
     }
 
-    fn note_open(&self, open: Open) {
+    /// Replaces some writes with the final number of their replicas besides the first, unless more have followed.
+    fn settle_remote(&self, writes: &RemoteWrites, replicas: usize) {
+        let mut log = self.log.lock();
+        log.remote.retain(|known| known != writes);
+        // A fallback node may have been counted in place of a home node that has missed a write.
+        log.replicas.take_if(|_| replicas + 1 < writes.copies.into());
+        log.replicas.iter_mut().for_each(|nodes| nodes.extend(&writes.homes));
+        log.fold(Some(replicas));
+    }
+
+    fn note_open(&self, open: Arc<InFlightBatch>) {
         let (acknowledged, settled) = open.acknowledged();
         if acknowledged.is_none() {
             return;
@@ -243,12 +228,10 @@ impl AckLog {
         let mut log = self.log.lock();
         log.begin_write();
         if settled {
-            log.replicas.take_if(|nodes| !open.add_homes(nodes));
+            log.replicas = None;
             log.fold(acknowledged);
         } else {
-            if let Open::Batch(in_flight) = &open {
-                in_flight.notify(self.wake.clone());
-            }
+            open.notify(self.wake.clone());
             log.open.push_back(open);
         }
         log.prune();
@@ -262,21 +245,15 @@ impl AckLog {
         log.replicas = None;
     }
 
-    /// Waits until `replicas` replicas besides the coordinator have acknowledged each write of the current series,
-    /// or until the timeout, if there is one. Returns how many have, or `all` if nothing was written.
-    pub async fn wait(&self, replicas: usize, timeout: Option<Duration>, all: usize) -> usize {
-        let standing = self.wait_for(replicas, timeout, all, |log| log.least).await;
-        let mut log = self.log.lock();
-        log.prune();
-        log.is_reported = true;
-        standing
+    /// The number of replicas besides the first that are known to have each write, or `None` if nothing was written.
+    pub fn standing(&self) -> Option<usize> {
+        self.log.lock().standing()
     }
 
-    /// Records that every write so far has this many replicas besides the first, and that WAIT has reported it.
+    /// Records that every write so far has this many replicas besides the first.
     fn settle_all(&self, replicas: usize) {
         let mut log = self.log.lock();
-        let unsynced = log.unsynced.map(|unsynced| Unsynced { least: Some(replicas), ..unsynced });
-        *log = Log { least: Some(replicas), is_reported: true, unsynced, ..Log::default() };
+        *log = Log { least: Some(replicas), unsynced: log.unsynced, ..Log::default() };
     }
 
     /// When the first write that WAITAOF has to cover ended, in Unix milliseconds; `None` if nothing was ever written.
@@ -289,61 +266,11 @@ impl AckLog {
     }
 
     /// The nodes that may have acknowledged the writes that WAITAOF has to cover, or `None` if any node may have.
-    async fn replicas(&self) -> Option<BTreeSet<NodeTag>> {
-        let (mut nodes, away) = {
-            let log = self.log.lock();
-            (log.replicas.clone()?, log.away())
-        };
-        confirm(&away).await;
+    fn replicas(&self) -> Option<BTreeSet<NodeTag>> {
         let log = self.log.lock();
-        nodes.extend(log.receipts.iter().flat_map(|receipt| &receipt.homes).chain(log.replicas.as_ref()?));
-        log.open.iter().all(|open| open.add_homes(&mut nodes)).then_some(nodes)
-    }
-
-    /// As [`AckLog::wait`], for the writes that WAITAOF has to cover. It can be repeated.
-    async fn wait_unsynced(&self, replicas: usize, timeout: Duration, all: usize) -> usize {
-        let standing = self.wait_for(replicas, Some(timeout), all, |log| log.unsynced?.least).await;
-        self.log.lock().prune();
-        standing
-    }
-
-    async fn wait_for(&self, replicas: usize, timeout: Option<Duration>, all: usize, finished: Finished) -> usize {
-        let deadline = timeout.map(|timeout| Instant::now() + timeout);
-        loop {
-            let rung = self.wake.notified();
-            let standing = self.log.lock().standing(finished).unwrap_or(all);
-            if standing >= replicas {
-                return standing;
-            }
-            let away = self.log.lock().away();
-            // A stalled home node must not delay the client beyond its timeout.
-            let confirming = confirm(&away);
-            match deadline {
-                Some(deadline) => drop(tokio::time::timeout_at(deadline, confirming).await),
-                None => confirming.await,
-            }
-            if !away.is_empty() && self.log.lock().standing(finished).unwrap_or(all) >= replicas {
-                continue;
-            }
-            // Acknowledgements to another coordinator do not wake this task, so it has to poll.
-            let soon = (!away.is_empty()).then(|| Instant::now() + CONFIRM_EVERY);
-            let late = match [deadline, soon].into_iter().flatten().min() {
-                Some(until) => tokio::time::timeout_at(until, rung).await.is_err() && deadline == Some(until),
-                None => {
-                    rung.await;
-                    false
-                }
-            };
-            if late {
-                return self.log.lock().standing(finished).unwrap_or(all);
-            }
-        }
-    }
-}
-
-async fn confirm(away: &[Arc<RemoteWrites>]) {
-    for writes in away {
-        writes.confirm().await;
+        let mut nodes = log.replicas.clone().filter(|_| log.open.is_empty() && log.remote.is_empty())?;
+        nodes.extend(log.receipts.iter().flat_map(|receipt| &receipt.homes));
+        Some(nodes)
     }
 }
 
@@ -361,15 +288,39 @@ impl Coordinator {
         (wanted, all): (usize, usize),
         limit: Option<Duration>,
     ) -> usize {
-        let counting = async { acks.wait(wanted, self.confirm_receipts(acks, wanted, limit).await, all).await };
+        let counting = async {
+            self.confirm_receipts(acks, wanted).await;
+            loop {
+                let acknowledged = acks.wake.notified();
+                if acks.standing().is_none_or(|replicas| replicas >= wanted) {
+                    return;
+                }
+                if acks.log.lock().remote.iter().all(|writes| writes.replicas_at_reply() >= wanted) {
+                    acknowledged.await;
+                } else if !self.confirm_remote(acks, wanted).await {
+                    sleep(CONFIRM_EVERY).await;
+                }
+            }
+        };
         tokio::select! {
             biased;
-            replicas = counting => replicas,
-            replicas = self.await_stable_replicas(wanted) => {
-                acks.settle_all(replicas);
-                replicas
-            }
+            () = counting => {}
+            replicas = self.await_stable_replicas(wanted) => acks.settle_all(replicas),
+            () = async { sleep(limit.unwrap_or_default()).await }, if limit.is_some() => {}
         }
+        acks.log.lock().prune();
+        acks.standing().unwrap_or(all)
+    }
+
+    /// Asks the nodes that have run a connection's plain writes how many replicas have them, unless `wanted` replicas besides
+    /// the first are known. Returns whether all have responded.
+    async fn confirm_remote(&self, acks: &AckLog, wanted: usize) -> bool {
+        let remote =
+            Vec::from_iter(acks.log.lock().remote.iter().filter(|writes| writes.replicas_at_reply() < wanted).cloned());
+        let confirm = |writes: RemoteWrites| async move {
+            self.count_replicas(&writes).await.inspect(|replicas| acks.settle_remote(&writes, *replicas)).is_some()
+        };
+        !join_all(remote.into_iter().map(confirm)).await.contains(&false)
     }
 
     /// Waits until every earlier write in the cluster has at least `wanted` replicas besides the first, and returns their
@@ -393,41 +344,34 @@ impl Coordinator {
     }
 
     /// Asks the executors of a connection's transactions how many replicas have applied them. An executor is not asked
-    /// if `wanted` replicas besides the first have already confirmed its transactions. Returns the remaining time.
-    async fn confirm_receipts(&self, acks: &AckLog, wanted: usize, limit: Option<Duration>) -> Option<Duration> {
-        let (view, started) = (self.view(), Instant::now());
-        let confirm = async {
-            for receipt in acks.receipts() {
-                if receipt.replicas_at_reply() >= wanted {
-                    continue;
-                }
-                let request = Request::ListMissed(receipt.first, receipt.last);
-                let ask = |node, request| self.ask_participant(&view, node, request);
-                let mut call = Box::pin(ask(receipt.executor, request));
-                let patience = HURRY_AFTER + 3 * self.peers.round_trip();
-                let response = match timeout(patience, &mut call).await {
-                    Ok(response) => response,
-                    Err(_) => {
-                        // Writes that need an fsync are waiting to share one, but a client now waits for them.
-                        let is_spread = view.policies.iter().all(|policy| usize::from(policy.n) < receipt.homes.len());
-                        let may_wait = is_spread || view.policies.iter().any(|policy| policy.dw > 0);
-                        let homes = receipt.homes.iter().filter(|_| may_wait);
-                        let fsyncs = join_all(homes.map(|node| ask(*node, Request::Apply(Vec::new(), true))));
-                        match select(call, fsyncs).await {
-                            Either::Left((response, _)) => response,
-                            Either::Right((_, call)) => call.await,
-                        }
-                    }
-                };
-                let missed = if let Response::Missed(missed) = &response { missed } else { &receipt.homes };
-                acks.settle_receipt(&receipt, receipt.replicas_without(missed));
+    /// if `wanted` replicas besides the first have already confirmed its transactions.
+    async fn confirm_receipts(&self, acks: &AckLog, wanted: usize) {
+        let view = self.view();
+        for receipt in acks.receipts() {
+            if receipt.replicas_at_reply() >= wanted {
+                continue;
             }
-        };
-        match limit {
-            Some(limit) => _ = timeout(limit, confirm).await,
-            None => confirm.await,
+            let request = Request::ListMissed(receipt.first, receipt.last);
+            let ask = |node, request| self.ask_participant(&view, node, request);
+            let mut call = Box::pin(ask(receipt.executor, request));
+            let patience = HURRY_AFTER + 3 * self.peers.round_trip();
+            let response = match timeout(patience, &mut call).await {
+                Ok(response) => response,
+                Err(_) => {
+                    // Writes that need an fsync are waiting to share one, but a client now waits for them.
+                    let is_spread = view.policies.iter().all(|policy| usize::from(policy.n) < receipt.homes.len());
+                    let may_wait = is_spread || view.policies.iter().any(|policy| policy.dw > 0);
+                    let homes = receipt.homes.iter().filter(|_| may_wait);
+                    let fsyncs = join_all(homes.map(|node| ask(*node, Request::Apply(Vec::new(), true))));
+                    match select(call, fsyncs).await {
+                        Either::Left((response, _)) => response,
+                        Either::Right((_, call)) => call.await,
+                    }
+                }
+            };
+            let missed = if let Response::Missed(missed) = &response { missed } else { &receipt.homes };
+            acks.settle_receipt(&receipt, receipt.replicas_without(missed));
         }
-        limit.map(|limit| limit.saturating_sub(started.elapsed()))
     }
 
     async fn ask_participant(&self, view: &View, node: NodeTag, request: Request) -> Response {
@@ -463,8 +407,7 @@ impl Coordinator {
 
     /// Waits up to `patience` for `wanted` copies of each write, and returns how many exist.
     async fn count_copies(&self, acks: &AckLog, (wanted, all): (usize, usize), patience: Duration) -> usize {
-        let patience = self.confirm_receipts(acks, wanted.saturating_sub(1), Some(patience)).await.unwrap_or_default();
-        acks.wait_unsynced(wanted.saturating_sub(1), patience, all.saturating_sub(1)).await + 1
+        self.wait_for_replicas(acks, (wanted.saturating_sub(1), all.saturating_sub(1)), Some(patience)).await + 1
     }
 
     /// Asks every node that may hold one of the copies to fsync.
@@ -477,7 +420,10 @@ impl Coordinator {
     ) {
         let (view, mut responses) = (self.view(), FuturesUnordered::new());
         let replicas = match view.nodes.len() > all {
-            true => timeout(HEDGE_AFTER + self.peers.round_trip(), acks.replicas()).await.ok().flatten(),
+            true => {
+                let _ = timeout(HEDGE_AFTER + self.peers.round_trip(), self.confirm_remote(acks, usize::MAX)).await;
+                acks.replicas()
+            }
             false => None,
         };
         let may_hold = |node: &Node| replicas.as_ref().is_none_or(|replicas| replicas.contains(&node.tag));

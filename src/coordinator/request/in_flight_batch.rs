@@ -17,7 +17,7 @@ use super::outbound::{Outbound, UNPLACED};
 use super::placement::Forwarding;
 use super::plan::fits_draft;
 use super::read_budget::ReadBudget;
-use super::remote_writes::{RemoteWrite, RemoteWrites};
+use super::remote_writes::RemoteWrites;
 use super::waits::{Cause, WaitLog, Waits};
 use crate::coordinator::first_homes::{Assignment, TakeoverGuard};
 use crate::coordinator::ledger::Ticket;
@@ -71,6 +71,7 @@ pub struct InFlightBatch {
     read_budget: Option<Arc<ReadBudget>>,
     /// Alive while any response is outstanding, because each pending call holds it.
     epoch: Weak<EpochGuard>,
+    started: Instant,
     /// When the first frame was sent.
     sent: OnceLock<Instant>,
     state: Mutex<State>,
@@ -233,6 +234,7 @@ impl InFlightBatch {
             reads_long,
             read_budget: caller.read_budget.cloned(),
             epoch: Arc::downgrade(&epoch),
+            started: Instant::now(),
             sent: OnceLock::new(),
             state: Mutex::new(state),
         });
@@ -355,11 +357,8 @@ impl InFlightBatch {
     }
 
     /// Takes the writes that may have reached more replicas than this batch will learn.
-    pub(super) fn take_remote_writes(&self) -> Option<RemoteWrites> {
-        let ops = &mut self.state.lock().ops;
-        let mut writes = SmallVec::with_capacity(ops.len());
-        writes.extend(ops.iter_mut().filter_map(Op::take_remote_write));
-        (!writes.is_empty()).then(|| RemoteWrites { coordinator: self.coordinator.clone(), writes })
+    pub(super) fn take_remote_writes(&self, take: impl FnMut(RemoteWrites)) {
+        self.state.lock().ops.iter_mut().filter_map(|op| op.take_remote_write(&self.view, self.started)).for_each(take);
     }
 
     fn ctx(&self) -> Ctx<'_> {
@@ -424,7 +423,7 @@ impl InFlightBatch {
 pub struct Finished {
     pub ended: Ended,
     /// What WAIT needs to know about it, unless another node has forwarded it.
-    pub write: Option<RemoteWrite>,
+    pub write: Option<RemoteWrites>,
     pub waits: Waits,
 }
 
@@ -440,7 +439,7 @@ impl InFlightBatch {
             if !stays {
                 let last = state.continuation(*at as usize);
                 let op = &mut state.ops[last];
-                let write = if self.ticket.is_none() { op.take_remote_write() } else { None };
+                let write = if self.ticket.is_none() { op.take_remote_write(&self.view, self.started) } else { None };
                 take(*at as usize, Finished { ended: op.take(), write, waits });
             }
             stays
@@ -509,6 +508,7 @@ impl InFlightBatch {
             reads_long: false,
             read_budget: None,
             epoch: Arc::downgrade(&epoch),
+            started: Instant::now(),
             sent: Default::default(),
             state: Mutex::new(State::new(ops)),
         });

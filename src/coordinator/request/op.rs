@@ -9,18 +9,20 @@ use super::ctx::Ctx;
 use super::outbound::Outbound;
 use super::placement::policy;
 use super::read_op::ReadOp;
-use super::remote_writes::{Evidence, RemoteWrite};
+use super::remote_writes::RemoteWrites;
 use crate::domain::causality::NodeTag;
 use crate::domain::key::StorageKey;
 use crate::domain::object::value::Length;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::plain_write::attempts::{Event, Need};
 use crate::dynamo::quorum::{Verdict, put};
+use crate::membership::view::View;
 use crate::replica::write::Stored;
 use crate::storage::commit::unsynced::NotSynced;
 use crate::storage::error::StorageError;
 use smallvec::SmallVec;
 use std::sync::atomic::Ordering;
+use tokio::time::Instant;
 
 /// How an operation left its batch.
 pub enum Ended {
@@ -80,11 +82,16 @@ pub enum OpState {
         node: u16,
         /// Replicas known to have acknowledged: W once it is written; zero for a read.
         w: u8,
-        /// Lets WAIT ask the replicas whether they have the write.
-        written: Option<Evidence>,
     },
     /// The operation ended before anything was sent.
     Over,
+}
+
+fn has_written(outcome: &Outcome) -> bool {
+    match outcome {
+        Outcome::Sequence(steps) => steps.iter().any(has_written),
+        outcome => matches!(outcome, Outcome::Written(_) | Outcome::Counted(_) | Outcome::Edited(_)),
+    }
 }
 
 impl From<Box<ReadOp>> for OpState {
@@ -102,7 +109,7 @@ impl From<Box<ReadOp<Length>>> for OpState {
 impl OpState {
     pub fn away(operation: Operation, node: u16, ctx: &Ctx<'_>) -> OpState {
         let w = if operation.kind.is_read() { 0 } else { policy(ctx.view, &operation).w };
-        OpState::Forwarded { operation: Some(Box::new(operation)), node, w, written: None }
+        OpState::Forwarded { operation: Some(Box::new(operation)), node, w }
     }
 }
 
@@ -215,8 +222,8 @@ impl Op {
     pub fn is_settled(&self) -> bool {
         match &self.state {
             OpState::Put { machine, .. } => machine.all_answered(),
-            OpState::Forwarded { written, .. } => written.is_none(),
-            OpState::Get(_)
+            OpState::Forwarded { .. }
+            | OpState::Get(_)
             | OpState::GetMetadata(_)
             | OpState::Drafting { .. }
             | OpState::Continued(_)
@@ -245,10 +252,11 @@ impl Op {
     }
 
     /// Takes a finished write that another coordinator or a draft has run. The operation no longer counts for WAIT.
-    pub fn take_remote_write(&mut self) -> Option<RemoteWrite> {
-        let OpState::Forwarded { written, w, .. } = &mut self.state else { return None };
-        let evidence = written.take().filter(|_| *w > 0)?;
-        Some(RemoteWrite::new(self.key.clone(), evidence, std::mem::take(w)))
+    pub fn take_remote_write(&mut self, view: &View, started: Instant) -> Option<RemoteWrites> {
+        let OpState::Forwarded { operation: None, node, w: w @ 1.. } = &mut self.state else { return None };
+        let (homes, acknowledged) = (view.read_homes(&self.key), std::mem::take(w));
+        let (copies, homes) = (homes.len() as u8, homes.iter().map(|home| view.node(*home).tag).collect());
+        Some(RemoteWrites { node: view.node(*node).tag, since: started, until: started, homes, copies, acknowledged })
     }
 
     /// How many replicas other than the coordinator have acknowledged the write; `None` for a read.
@@ -330,10 +338,10 @@ impl Op {
             _ => is_taken_over,
         };
         let outcome = ctx.take_in_outcome(outcome, is_read);
-        if let OpState::Forwarded { operation, written, w, .. } = &mut self.state {
-            (*operation, *written) = (None, Evidence::of(&outcome));
+        if let OpState::Forwarded { operation, w, .. } = &mut self.state {
+            *operation = None;
             // WAIT ignores failed writes.
-            if written.is_none() {
+            if !has_written(&outcome) {
                 *w = 0;
             }
         }
@@ -346,10 +354,8 @@ impl Op {
         match result {
             Ended::Outcome(outcome) => {
                 // WAIT learns about further replicas as it does for a forwarded write.
-                if w > 0
-                    && let written @ Some(_) = Evidence::of(&outcome)
-                {
-                    self.state = OpState::Forwarded { operation: None, node: ctx.view.me as u16, w, written };
+                if w > 0 && has_written(&outcome) {
+                    self.state = OpState::Forwarded { operation: None, node: ctx.view.me as u16, w };
                 }
                 self.conclude(ctx.take_in_outcome(outcome, w == 0));
             }

@@ -70,7 +70,7 @@ impl<'a> Rounds<'a> {
             && self.forwarding == Forwarding::Once
             && let Some(member) = coordinator.join_shared_batch(&mut operations, caller)
         {
-            match member.ended(coordinator, caller).await {
+            match member.ended(caller).await {
                 Ok((ended, waits)) => return self.collect([ended], waits),
                 Err(operation) => operations.push(operation),
             }

@@ -19,7 +19,6 @@ use super::large_write_limiter::is_large;
 use super::op::Ended;
 use super::placement::{Forwarding, policy};
 use super::plan::fits_draft;
-use super::remote_writes::RemoteWrites;
 use super::waits::Waits;
 use crate::coordinator::first_homes::Assignment;
 use crate::coordinator::{Caller, Coordinator};
@@ -107,11 +106,7 @@ pub(super) struct Member {
 
 impl Member {
     /// Waits for the end of the round. An `Err` returns an operation that has to run alone.
-    pub(super) async fn ended(
-        self,
-        coordinator: &Arc<Coordinator>,
-        caller: Caller<'_>,
-    ) -> Result<(Ended, Waits), Operation> {
+    pub(super) async fn ended(self, caller: Caller<'_>) -> Result<(Ended, Waits), Operation> {
         let Ok(ran) = self.ran.await else {
             return Ok((Ended::Outcome(Outcome::Failed(Failure::ForwardLost)), Waits::default()));
         };
@@ -124,7 +119,7 @@ impl Member {
             }
         }
         if let (Some(write), Some(acks)) = (write, caller.acks()) {
-            acks.note_remote(RemoteWrites { coordinator: coordinator.clone(), writes: [write].into() });
+            acks.note_remote(write);
         }
         Ok(match (ended, caller.read_budget) {
             (Ended::Outcome(outcome), Some(budget)) => {

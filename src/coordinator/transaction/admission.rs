@@ -39,11 +39,6 @@ pub(in crate::coordinator) struct Access {
     pub may_overtake: bool,
 }
 
-impl Access {
-    /// The reads of Redis commands.
-    pub const READS: Access = Access { only_reads: true, may_overtake: false };
-}
-
 impl Coordinator {
     /// The longest wait for a lock.
     pub fn lock_wait_max(&self) -> Duration {

@@ -135,4 +135,6 @@ request_kinds! {
     Offers = 101,
     /// A [`SecondVote`](super::offers::SecondVote).
     SecondVote = 102,
+    /// Asks when each node has last missed a write of the receiver, once its requests in flight have ended.
+    Misses = 103,
 }

@@ -18,6 +18,8 @@ use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
+use std::time::Duration;
+use tokio::time::Instant;
 
 /// A guard that a request holds while it is in flight. It is cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -38,6 +40,30 @@ pub struct InFlightEpochs {
     /// Earlier epochs in which something may be in flight.
     earlier: Mutex<Vec<Weak<Epoch>>>,
     missed: Mutex<BTreeMap<NodeTag, u64>>,
+    history: Mutex<History>,
+}
+
+#[derive(Debug)]
+struct History {
+    /// Any earlier write may have been missed.
+    complete_since: Instant,
+    /// When each node has last missed a write.
+    latest: BTreeMap<NodeTag, Instant>,
+}
+
+impl Default for History {
+    fn default() -> History {
+        History { complete_since: Instant::now(), latest: BTreeMap::new() }
+    }
+}
+
+/// The nodes that have missed writes which this node has coordinated.
+#[derive(Debug, serde::Serialize, serde::Deserialize)]
+pub struct Misses {
+    /// How far back the list is complete.
+    pub complete_for: Duration,
+    /// How long ago each node has last missed one.
+    pub latest: Vec<(NodeTag, Duration)>,
 }
 
 /// The requests that were in flight when the epoch was advanced.
@@ -68,6 +94,21 @@ impl InFlightEpochs {
     /// Records that a node missed a write that this node coordinated.
     pub fn miss(&self, node: NodeTag) {
         *self.missed.lock().entry(node).or_default() += 1;
+        self.history.lock().latest.insert(node, Instant::now());
+    }
+
+    /// Records that this node will not learn who misses a write, because it has passed that write on.
+    pub fn lose_track(&self) {
+        *self.history.lock() = History::default();
+    }
+
+    /// The latest miss of each node.
+    pub fn misses(&self) -> Misses {
+        let History { complete_since, latest } = &*self.history.lock();
+        Misses {
+            complete_for: complete_since.elapsed(),
+            latest: latest.iter().map(|(node, at)| (*node, at.elapsed())).collect(),
+        }
     }
 
     /// Returns how many writes each node has missed since the last call.

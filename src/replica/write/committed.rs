@@ -17,6 +17,7 @@ use crate::domain::policy::{Conflict, Policy};
 use crate::dynamo::message::data::Refusal;
 use crate::dynamo::message::transaction::{NewState, Write};
 use crate::replica::Replica;
+use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
 use bytes::Bytes;
 
@@ -71,6 +72,11 @@ impl Replica {
         // The watermark moves past a write only after all home nodes have that write, so a write that is refused as
         // `Behind` is a duplicate.
         merged.or_else(|refusal| if refusal == Refusal::Behind { Ok(()) } else { Err(refusal) })
+    }
+
+    /// Whether merging a write would read so much of a collection that it needs a thread of its own.
+    pub fn replaces_large_collection(&self, write: &Write) -> bool {
+        matches!(write.state, NewState::Object(_)) && offload::is_large(0, self.paged_bytes(&write.key))
     }
 
     /// Merges the writes of a chosen draft into one record of the log. Returns false if one of them is refused.

@@ -60,8 +60,8 @@ pub(super) struct GroupCommit {
     waited: Duration,
     /// Whether the warning about a slow disk has been logged.
     is_slow: bool,
-    /// How long an unhurried batch delays its fsync.
-    sync_delay: Duration,
+    /// How long the latest fsync has taken.
+    sync_time: Duration,
     /// Whether the last group has written its commit id, which the next fsync then need not do.
     has_logged_id: bool,
     waiters: FsyncWaiters,
@@ -96,7 +96,7 @@ impl GroupCommit {
             sync_failed: false,
             waited: Duration::ZERO,
             is_slow: false,
-            sync_delay: Duration::ZERO,
+            sync_time: Duration::ZERO,
             has_logged_id: false,
             defers_fsyncs: false,
             waiters: FsyncWaiters::default(),
@@ -177,7 +177,9 @@ impl GroupCommit {
             shared.meta.end(&parts.meta);
             let since = *now.get_or_insert_with(Instant::now);
             let least_ms = parts.fsync_delay_ms.filter(|_| self.io_worker.has_threads);
-            let due = least_ms.map_or(since, |ms| since + self.sync_delay.max(Duration::from_millis(ms.into())));
+            let due = least_ms.map_or(since, |ms| {
+                since + (self.sync_time / 2).min(SYNC_DELAY_MAX).max(Duration::from_millis(ms.into()))
+            });
             self.waiters.0.push_back(Waiter { number: committed.number, bytes: parts.bytes, since, due, done });
         }
         shared.dequeued(group.iter().map(|submission| submission.parts.bytes).sum());
@@ -304,7 +306,10 @@ impl GroupCommit {
     /// fsync has to wait for a running one.
     fn waiters_due(&self) -> Option<Instant> {
         let may_start = self.running.len() < FSYNCS_MAX && self.doomed == 0;
-        self.waiters.due(self.running.back().map(|task| task.commit_id.number)).filter(|_| may_start)
+        let due = self.waiters.due(self.running.back().map(|task| task.commit_id.number)).filter(|_| may_start)?;
+        // If a burst took all threads at once, the batches just after it would wait for two whole fsyncs.
+        let spacing = (self.sync_time / FSYNCS_MAX as u32).min(SYNC_DELAY_MAX);
+        Some(self.running.get(FSYNCS_MAX - 2).map_or(due, |latest| due.max(latest.begun + spacing)))
     }
 
     /// Starts an fsync if a waiting batch is due.
@@ -404,7 +409,7 @@ impl GroupCommit {
         self.warn_if_slow(took);
         shared.counters.synced(commit_id.number, took);
         shared.synced.notify_waiters();
-        self.sync_delay = (took / 2).min(SYNC_DELAY_MAX);
+        self.sync_time = took;
         let durable = self.marks.partition_point(|(number, _)| *number <= commit_id.number);
         self.marks.drain(..durable).for_each(|(_, marks)| marks.end(Ok(())));
         self.waiters.complete(shared, commit_id.number);

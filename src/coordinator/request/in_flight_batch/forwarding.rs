@@ -49,6 +49,9 @@ impl InFlightBatch {
             let keys = operations().map(|Operation { key, .. }| (key.token(), key.database()));
             (forward::shared_request_body(operations()), effects, unrelated_outages(&self.view, keys))
         };
+        if !self.may_leave && !self.only_reads {
+            self.coordinator.replica.in_flight.lose_track();
+        }
         let link = &self.view.node(node).link;
         if let Some(transaction) = self.in_place {
             transaction.mark_forward(&mut body);

@@ -33,19 +33,26 @@ const WAITER_BYTES: usize = 16 << 10;
 /// One of the replica's ways to merge a write.
 type Merge = fn(&Replica, &mut Batch, &Write, Conflict) -> Result<(), Refusal>;
 
+/// The kind of batch in which writes are logged.
+#[derive(Clone, Copy)]
+enum Logging {
+    Ordinary { sync: bool },
+    Background,
+}
+
 impl Participant {
     /// Responds [`Response::Done`] once all these writes are logged here. A copy that is behind catches up with the
     /// voters of `scope`.
     pub async fn merge_writes(self: &Arc<Self>, scope: Scope, writes: Vec<Write>, sync: bool) -> Response {
         let bytes = size_of_writes(&writes);
         if !offload::is_large(0, bytes) {
-            return self.merge_all(scope, &writes, usize::MAX, sync).await;
+            return self.merge_all(scope, &writes, usize::MAX, Logging::Ordinary { sync }).await;
         }
         offload::begin_if(true).await;
         let commit = self.applying.join(writes);
         let merge = || async {
             let _memory = self.memory.holder(Lane::Replica).take(bytes as u64);
-            Box::pin(self.merge_all(scope, &commit.writes, SLICE_BYTES, false)).await
+            Box::pin(self.merge_all(scope, &commit.writes, SLICE_BYTES, Logging::Ordinary { sync: false })).await
         };
         match commit.response.get_or_init(merge).await {
             Response::Done => self.commit(Batch::new(), sync).await,
@@ -53,7 +60,19 @@ impl Participant {
         }
     }
 
-    async fn merge_all(self: &Arc<Self>, scope: Scope, writes: &[Write], bytes_max: usize, sync: bool) -> Response {
+    /// Like [`Participant::merge_writes`], for the few writes of a group whose votes are durable. Readers need not wait for
+    /// their fsync, and neither does the response.
+    pub(super) async fn merge_voted_writes(self: &Arc<Self>, scope: Scope, writes: &[Write]) -> Response {
+        self.merge_all(scope, writes, usize::MAX, Logging::Background).await
+    }
+
+    async fn merge_all(
+        self: &Arc<Self>,
+        scope: Scope,
+        writes: &[Write],
+        bytes_max: usize,
+        logging: Logging,
+    ) -> Response {
         let (_epoch, view) = (self.replica.in_flight.enter(), self.peers.view());
         let mut expanded = None;
         if writes.iter().any(Write::is_patch) {
@@ -64,8 +83,11 @@ impl Participant {
         }
         let writes = expanded.as_deref().unwrap_or(writes);
         let exemption = self.exempt_locked(writes.iter().map(|write| &write.key));
-        let mut slices =
-            Slices { participant: self, view: &view, batch: Batch::new(), bytes: 0, bytes_max, has_failed: false };
+        let (batch, sync) = match logging {
+            Logging::Ordinary { sync } => (Batch::new(), sync),
+            Logging::Background => (Batch::background(), false),
+        };
+        let mut slices = Slices { participant: self, view: &view, batch, bytes: 0, bytes_max, has_failed: false };
         let mut refused = slices.merge_each(writes).await;
         if !refused.is_empty() {
             // The batch is stored first, because other writes of these keys would wait for it during the catch-up.

@@ -27,6 +27,7 @@ use crate::runtime::memory_budget::Share;
 use crate::runtime::memory_budget::policy::Lane;
 use crate::runtime::offload;
 use crate::storage::commit::batch::Batch;
+use crate::storage::commit::store::Fsync;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -371,10 +372,13 @@ impl Participant {
         let begin =
             |state: &mut State| Some((state.begin_applying(id, unlocks)?, Scope::of(&state.groups.get(&id)?.header)));
         let Some(((accepted, sync), scope)) = begin(&mut self.state.lock()) else { return Response::NoVote };
+        // With `always`, the next group would otherwise wait for the fsync of these writes before it got its locks.
+        let is_voted = unlocks && self.replica.store().fsync() == Fsync::Always;
         let writes: Option<Vec<Write>> = positions.iter().map(|at| accepted.get(*at as usize).cloned()).collect();
         let response = match writes {
             // An empty batch would wait for all earlier ones.
             Some(writes) if writes.is_empty() => Response::Done,
+            Some(writes) if is_voted => self.merge_voted_writes(scope, &writes).await,
             Some(writes) => self.merge_writes(scope, writes, false).await,
             None => Response::NoVote,
         };
@@ -382,12 +386,12 @@ impl Participant {
             self.finish_unlocking(id, response == Response::Done);
         }
         // The acceptors' votes cover the writes until they are fsynced, so the next group's lock can share this fsync.
-        if !sync || response != Response::Done || (unlocks && positions.is_empty()) {
+        if !(sync || is_voted) || response != Response::Done || (unlocks && positions.is_empty()) {
             return response;
         }
         // A snapshot pauses all writes until the open groups have ended.
         let may_wait = unlocks && !self.write_gate.is_closed();
-        let batch = if may_wait { Batch::unhurried(SHARED_FSYNC_WAIT_MS) } else { Batch::new() };
+        let batch = if may_wait { Batch::unhurried(SHARED_FSYNC_WAIT_MS).in_background() } else { Batch::new() };
         self.commit(batch, !(may_wait && is_broken(Mutation::SharedFsyncSkipped))).await
     }
 

@@ -158,6 +158,7 @@ impl Participant {
         };
         let writes = draft.writes.iter().map(whole).collect::<Option<_>>();
         let is_complete = writes.is_some();
+        tracing::debug!(key = ?draft.writes[0].key, drafter = %draft.id.executor, is_complete, "lost a draft");
         draft.writes = writes.unwrap_or(draft.writes);
         let lost =
             LostDraft { draft, is_complete, unasked: unasked.into(), is_chosen: Default::default(), _epoch: epoch };
@@ -295,6 +296,8 @@ impl Participant {
         written.retain(|vote| (vote.drafter, vote.timestamp) == (draft.id.executor, draft.last));
         let next = match next {
             Recovery::StoreIfUnchanged | Recovery::Yield if !may_be_acknowledged => Recovery::Withdraw,
+            // A node that has got no offer may hold a rival, which the node without data may have acknowledged instead.
+            Recovery::StoreIfUnchanged if !lost.unasked.lock().is_empty() => Recovery::Wait,
             Recovery::StoreIfUnchanged | Recovery::WithdrawIfChanged => match self.has_changed(&written).await {
                 Some(true) => Recovery::Withdraw,
                 Some(false) if next == Recovery::StoreIfUnchanged => {

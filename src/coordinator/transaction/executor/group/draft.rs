@@ -239,6 +239,9 @@ impl RunningGroup {
             return None;
         }
         let writes = workspace.writes(replica).filter(|writes| !offload::is_large(0, size_of_writes(writes)))?;
+        if writes.iter().any(|write| replica.replaces_large_collection(write)) {
+            return None;
+        }
         // If one voter failed and the offer reached the other too late, the draft would stay in doubt.
         let is_near_deadline = cutoff_ms < replica.clock.now_ms() + DRAFT_MARGIN_MS;
         if is_near_deadline && !writes.is_empty() && !is_broken(Mutation::DraftsNearDeadline) {
