@@ -115,11 +115,14 @@ fn a_key_is_renamed_during_scans() -> Result<(), String> {
     (1..5).for_each(|node| run.begin(&Fault::Slow(0, node, 3 * node as u64)));
     run.ask(0, &["SET", "key0", "v"])?;
     run.pass(2_000)?;
-    for round in 0..40 {
-        let scan = run.send(0, if round % 2 == 0 { &["DBSIZE"] } else { &["KEYS", "*"] });
-        run.pass(round + TIMING.get())?;
-        run.ask(1 + round as usize % 4, &["RENAME", &format!("key{round}"), &format!("key{}", round + 1)])?;
-        match run.reply(&scan)? {
+    for round in 0..120 {
+        let scan = if round % 2 == 0 { &["DBSIZE"][..] } else { &["KEYS", "*"] };
+        let (old, new) = (format!("key{round}"), format!("key{}", round + 1));
+        let rename = run.send(1 + round as usize % 4, &["RENAME", &old, &new]);
+        run.pass(round % 30 + TIMING.get())?;
+        let found = run.ask(0, scan)?;
+        assert_eq!(run.reply(&rename)?.text(), "OK");
+        match found {
             Value::Integer(1) => {}
             Value::Array(keys) if keys.len() == 1 => {}
             reply => return Err(format!("a scan returned {reply}")),

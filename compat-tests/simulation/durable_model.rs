@@ -278,10 +278,11 @@ impl State {
             Verdict::Reject(vote) => return vote,
             Verdict::Accept if !is_checked && node.role.is_some() => return Vote::Deferred,
             Verdict::Accept if !is_checked && node.refuses[draft] => return Vote::Refused,
-            Verdict::Accept
-                if !is_checked && node.is_unsure && at < 2 && !is_broken(Mutation::ForgottenDraftsStayTrusted) =>
-            {
-                [from, at].into_iter().for_each(|node| self.nodes[node].distrusts[at] = true);
+            Verdict::Accept if !is_checked && node.is_unsure && !is_broken(Mutation::ForgottenDraftsStayTrusted) => {
+                [from, at].into_iter().filter(|_| at < 2).for_each(|node| self.nodes[node].distrusts[at] = true);
+                if sent[draft..] != base[draft..] {
+                    return if from == draft { Vote::Refused } else { Vote::Deferred };
+                }
             }
             Verdict::Accept | Verdict::Complete => {}
         }

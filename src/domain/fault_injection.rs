@@ -296,8 +296,7 @@ ScansSeeHalfCommits,
     DraftInDoubtRetried,
     /// The first home keeps its actor after it has discarded a draft that a replica may have stored.
     AbandonedDraftKeepsActor,
-    /// A node does not fsync its lost drafts, so a power failure takes them.
-    LostVotesNotSynced,
+
     /// A drafter takes one voter's acceptance as a decision, before its own vote is durable.
     OneVoteChooses,
     /// A drafter makes a second offer while no vote is durable.

@@ -9,6 +9,7 @@ use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::key::{DATABASES, Partition};
 use crate::domain::policy::Policy;
 use crate::dynamo::gossip::registers::Registers;
+use crate::dynamo::transaction::homes::voters;
 use std::sync::atomic::Ordering::Relaxed;
 
 /// The name of the register that holds the setting of a stored database.
@@ -45,15 +46,17 @@ impl Membership {
         }
     }
 
-    /// The number of a stored database's partitions that lack a read or a write quorum for Redis commands.
+    /// The number of a stored database's partitions that lack a read or a write quorum for this node's Redis commands.
     pub fn unserved_partitions(&self, view: &View, database: u8) -> usize {
         if view.nodes.iter().all(|node| node.is_dead || node.is_reachable()) {
             return 0;
         }
         let policy = self.for_redis(view, database, view.policy(database));
+        let count = policy.within_region().filter(|_| view.has_regions()).unwrap_or(policy).n;
         let is_unserved = |partition: &Partition| {
-            let homes = view.read_homes_in(*partition, database);
-            let replicas = if policy.sloppy { view.ring.preference(*partition) } else { homes };
+            let all_homes = view.read_homes_in(*partition, database);
+            let homes = voters(all_homes, count, Some(view.me as u16), |node| &view.node(node).region);
+            let replicas = if policy.sloppy { view.ring.preference(*partition) } else { &homes };
             let reachable = replicas.iter().filter(|node| view.node(**node).is_reachable()).count();
             reachable < usize::from(policy.r.max(policy.w)).min(homes.len())
         };

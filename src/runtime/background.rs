@@ -11,12 +11,12 @@ use crate::runtime::env::{spawn_blocking, yield_to_ready};
 use crate::runtime::{heap, offload};
 use crate::util::simulated::is_simulated;
 use rustix::time::{ClockId, clock_gettime};
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
 use std::sync::LazyLock;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::runtime::{Builder, Runtime};
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::task::{JoinError, JoinSet};
 
 /// The number of threads for [moved](move_task) tasks. A backup uses four connections.
@@ -36,6 +36,8 @@ thread_local! {
     static WANTS_TO_MOVE: Cell<Option<bool>> = const { Cell::new(None) };
     /// The CPU time of the moved task that this thread is polling, since its last call of [`take_cpu_time`].
     static CPU_TIME: Cell<Duration> = const { Cell::new(Duration::ZERO) };
+    /// The runtime from which the moved task that this thread is polling has come.
+    static ORIGIN: RefCell<Option<Handle>> = const { RefCell::new(None) };
 }
 
 /// The priority of the thread that runs some blocking work.
@@ -76,7 +78,12 @@ pub async fn run<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<(T, Duration), JoinError> {
     let Some(runtime) = (priority == Priority::Low).then(runtime).flatten() else {
-        return spawn_blocking(|| measure(work)).await;
+        let job = async { spawn_blocking(|| measure(work)).await };
+        // A thread that a moved task starts would inherit its priority.
+        return match ORIGIN.with_borrow(Clone::clone) {
+            Some(origin) => origin.spawn(job).await?,
+            None => job.await,
+        };
     };
     let job = move || {
         let measured = measure(work);
@@ -105,10 +112,12 @@ pub async fn movable(task: impl Future<Output = ()> + Send + 'static) {
     if moves.await
         && let Some(runtime) = runtime()
     {
-        let (mut moved, mut cpu_time) = (JoinSet::new(), Duration::ZERO);
+        let (mut moved, mut cpu_time, mut origin) = (JoinSet::new(), Duration::ZERO, Some(Handle::current()));
         let measured = poll_fn(move |context| {
             CPU_TIME.set(cpu_time);
+            ORIGIN.set(origin.take());
             let (polled, used) = measure(|| task.as_mut().poll(context));
+            origin = ORIGIN.take();
             cpu_time = CPU_TIME.take() + used;
             polled
         });
@@ -160,6 +169,18 @@ mod tests {
         movable(task).await;
         let [first, second] = reported.await.unwrap();
         assert!(first >= Duration::from_millis(20) && second.is_zero());
+    }
+
+    #[tokio::test]
+    async fn moved_task_still_runs_work_at_the_normal_priority() {
+        let niceness = || rustix::process::getpriority_process(None).unwrap();
+        let (report, reported) = tokio::sync::oneshot::channel();
+        let task = async move {
+            move_task().await;
+            report.send(run(Priority::Normal, niceness).await.unwrap().0).unwrap();
+        };
+        movable(task).await;
+        assert_eq!(reported.await.unwrap(), niceness());
     }
 
     #[tokio::test]

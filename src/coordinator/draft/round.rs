@@ -186,7 +186,7 @@ impl<A: Author> Round<A> {
             }
         });
         if is_early {
-            replica.submit(Batch::new(), true, move |synced| match synced {
+            replica.submit(Batch::barrier(), sync, move |synced| match synced {
                 Ok(committed) => round.vote(committed.fsync_us),
                 Err(_) => round.step_all(OWN_DISK, Event::Synced(false)),
             });

@@ -107,7 +107,7 @@ pub struct Participant {
     pub drafts_refused: AtomicU64,
     lost_drafts: lost_drafts::LostDrafts,
     /// The nodes that may have forgotten drafts in a power failure, each with a timestamp above those drafts.
-    distrusted: Mutex<BTreeMap<NodeTag, Hlc>>,
+    distrusted: tokio::sync::RwLock<BTreeMap<NodeTag, Hlc>>,
 }
 
 impl Participant {
@@ -146,7 +146,7 @@ impl Participant {
             log_queue: LogQueue::default(),
             drafts_refused: AtomicU64::new(0),
             lost_drafts: Default::default(),
-            distrusted: Mutex::default(),
+            distrusted: Default::default(),
         })
     }
 

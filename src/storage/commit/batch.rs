@@ -53,6 +53,14 @@ impl Batch {
         batch
     }
 
+    /// Creates an empty batch that ends when the earlier ones are as durable as `appendfsync` makes a write. The inline
+    /// committer may take it, so no thread may block on it.
+    pub fn barrier() -> Batch {
+        let mut batch = Batch::default();
+        batch.parts.is_barrier = true;
+        batch
+    }
+
     /// Creates an empty batch whose changes no client can observe. It neither causes an fsync nor waits for one.
     pub fn background() -> Batch {
         Batch::default().in_background()

@@ -50,6 +50,9 @@ const SLOW_SYNC: Duration = Duration::from_secs(1);
 /// most by this.
 const SYNC_DELAY_MAX: Duration = Duration::from_millis(200);
 
+/// A shorter pause between the starts of two fsyncs is not worth waking the commit thread.
+const SPACING_MIN: Duration = Duration::from_millis(1);
+
 pub(super) struct GroupCommit {
     last: CommitId,
     group: u64,
@@ -309,7 +312,8 @@ impl GroupCommit {
         let due = self.waiters.due(self.running.back().map(|task| task.commit_id.number)).filter(|_| may_start)?;
         // If a burst took all threads at once, the batches just after it would wait for two whole fsyncs.
         let spacing = (self.sync_time / FSYNCS_MAX as u32).min(SYNC_DELAY_MAX);
-        Some(self.running.get(FSYNCS_MAX - 2).map_or(due, |latest| due.max(latest.begun + spacing)))
+        let latest = self.running.get(FSYNCS_MAX - 2).filter(|_| spacing >= SPACING_MIN);
+        Some(latest.map_or(due, |latest| due.max(latest.begun + spacing)))
     }
 
     /// Starts an fsync if a waiting batch is due.

@@ -49,6 +49,10 @@ pub(super) struct Parts {
     pub fsync_delay_ms: Option<u8>,
     /// Whether no reply depends on the batch, so that it needs no fsync even under `appendfsync always`.
     pub is_background: bool,
+    /// How many of the metadata writes are [notes](super::store::Store::put_note).
+    pub notes: usize,
+    /// Whether the batch only [waits](super::batch::Batch::barrier) for the earlier ones.
+    pub is_barrier: bool,
     /// The changed keys, if their readers have to wait for the fsync.
     pub marks: Option<Marks>,
     /// The error of an invalid change, which fails the whole batch.
@@ -134,10 +138,12 @@ impl Submission {
     /// Whether the submission can be committed in microseconds: it is small and needs neither an fsync nor an engine
     /// lookup (a hint needs a lookup). An empty submission is not light, because its submitter may be blocking on it.
     pub(super) fn is_light(&self) -> bool {
-        let (Parts { touched, meta, .. }, bytes) = (&self.parts, self.parts.logged_bytes());
+        let (Parts { touched, meta, notes, is_barrier, .. }, bytes) = (&self.parts, self.parts.logged_bytes());
         // Pages and deltas of large collections are metadata too, but they come with an object.
         let is_note = touched.is_empty() && meta.iter().all(|write| write.space == Keyspace::Meta);
-        !self.sync && (if meta.is_empty() { !touched.is_empty() } else { is_note }) && bytes <= LIGHT_BYTES_MAX
+        let is_small =
+            if meta.is_empty() { *is_barrier || !touched.is_empty() } else { is_note || meta.len() == *notes };
+        !self.sync && is_small && bytes <= LIGHT_BYTES_MAX
     }
 
     /// Whether one of the records is large enough to be slow to write.

@@ -335,6 +335,12 @@ impl Store {
         }
     }
 
+    /// Like [`Store::put_meta`], for a protocol's note, which is cheap to commit together with objects.
+    pub fn put_note(&self, batch: &mut Batch, key: Bytes, note: Option<Bytes>) {
+        batch.parts.notes += 1;
+        self.put_meta(batch, Keyspace::Meta, key, note);
+    }
+
     /// Whether a hint or metadata key exists, counting pending writes. Returns `None` if its removal is pending. The
     /// result stays valid only while the caller prevents other changes to that key.
     pub fn has_meta(&self, space: Keyspace, key: &Bytes) -> Result<Option<bool>, StorageError> {

@@ -171,8 +171,7 @@ impl Participant {
     fn log_lost_draft(&self, lost: &LostDraft, mut batch: Batch) {
         let (view, key) = (self.peers.view(), note_key(name_of(&lost.draft), &lost.unasked.lock()));
         self.put_note(&mut batch, key, Some(encode(&lost.draft).into()));
-        // The keys can stay blocked for as long as a node is down, so a later power failure must not take the note.
-        self.replica.submit(batch, !is_broken(Mutation::LostVotesNotSynced), drop);
+        drop(batch);
         view.nodes.iter().for_each(|node| self.replica.in_flight.miss(node.tag));
         lost.votes(&view).into_iter().for_each(|vote| self.locks.drafts.lose(vote));
     }
@@ -295,9 +294,9 @@ impl Participant {
             Vec::from_iter(draft.writes.iter().flat_map(|write| self.locks.drafts.lost_votes_on(&write.key)));
         written.retain(|vote| (vote.drafter, vote.timestamp) == (draft.id.executor, draft.last));
         let next = match next {
-            Recovery::StoreIfUnchanged | Recovery::Yield if !may_be_acknowledged => Recovery::Withdraw,
             // A node that has got no offer may hold a rival, which the node without data may have acknowledged instead.
             Recovery::StoreIfUnchanged if !lost.unasked.lock().is_empty() => Recovery::Wait,
+            Recovery::StoreIfUnchanged | Recovery::Yield if !may_be_acknowledged => Recovery::Withdraw,
             Recovery::StoreIfUnchanged | Recovery::WithdrawIfChanged => match self.has_changed(&written).await {
                 Some(true) => Recovery::Withdraw,
                 Some(false) if next == Recovery::StoreIfUnchanged => {

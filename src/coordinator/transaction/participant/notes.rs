@@ -11,7 +11,6 @@ use crate::domain::causality::NodeTag;
 use crate::dynamo::message::transaction::{GroupId, Response, decode, encode};
 use crate::dynamo::transaction::voter::{Note, Restored};
 use crate::storage::commit::batch::Batch;
-use crate::storage::engine::Keyspace;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 
@@ -31,7 +30,7 @@ pub(super) fn bar_key(executor: NodeTag) -> Bytes {
 impl Participant {
     /// Adds a note to a batch. `None` deletes the note.
     pub(in crate::coordinator) fn put_note(&self, batch: &mut Batch, key: Bytes, note: Option<Bytes>) {
-        self.replica.store().put_meta(batch, Keyspace::Meta, key, note);
+        self.replica.store().put_note(batch, key, note);
     }
 
     /// Logs a note and then responds. The caller holds the state's lock, which keeps the log in order.

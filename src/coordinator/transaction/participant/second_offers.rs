@@ -5,7 +5,8 @@
 //! - A second offer comes with a durable vote, so a node that accepts it stores it at once, in one record of its log.
 //! - The offer of a voter is [checked](SecondOffer::is_checked), unless this node *distrusts* the drafter.
 //! - A node that has lost power may have forgotten its own drafts. Before it accepts a rival, it therefore logs that those
-//!   are distrusted, and so does the rival's node. One of the two sees any later offer of a forgotten draft.
+//!   are distrusted, and so does the rival's node. One of the two sees any later offer of a forgotten draft. The rival's node
+//!   also confirms that it has not stored one already.
 //!
 //! # Format
 //! The `Meta` keyspace holds a node's tag and the timestamp up to which its drafts are distrusted, encoded with postcard,
@@ -39,6 +40,7 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
 use crate::util::codec::Reader;
 use bytes::Bytes;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -121,19 +123,18 @@ pub fn second_offers(view: &View, draft: &LoggedDraft, copies: impl Iterator<Ite
 impl Participant {
     pub(super) fn restore_distrust(&self) -> Result<(), StorageError> {
         let mut outdated = Vec::new();
+        let mut distrusted = self.distrusted.try_write().expect("no peer is served yet");
         self.replica.store().scan_meta(DISTRUSTED_PREFIX, |key, note| match decode::<(NodeTag, Hlc)>(note) {
-            Some((node, until)) if until > self.replica.gc_watermark() => {
-                _ = self.distrusted.lock().insert(node, until)
-            }
+            Some((node, until)) if until > self.replica.gc_watermark() => _ = distrusted.insert(node, until),
             _ => outdated.push(Bytes::copy_from_slice(key)),
         })?;
         self.forget_notes(outdated.into_iter());
         Ok(())
     }
 
-    /// Serves [`Request::Distrust`].
-    pub(super) fn distrust(&self, node: NodeTag, until: Hlc, respond: Respond) {
-        let mut distrusted = self.distrusted.lock();
+    /// Serves [`Request::Distrust`], once the offers that this node is accepting on trust are stored.
+    pub(super) async fn distrust(&self, node: NodeTag, until: Hlc, respond: Respond) {
+        let mut distrusted = self.distrusted.write().await;
         let until = *distrusted.entry(node).and_modify(|known| *known = until.max(*known)).or_insert(until);
         self.log(
             [DISTRUSTED_PREFIX, &node.0.to_be_bytes()].concat().into(),
@@ -144,15 +145,24 @@ impl Participant {
         );
     }
 
-    /// Makes this node and another distrust the drafts from before this node's power failure. Returns whether both do.
-    async fn announce_power_failure(self: &Arc<Self>, other: NodeTag) -> bool {
-        let (view, clock) = (self.peers.view(), &self.replica.clock);
-        let (Some(other), Ok(now)) = (view.index_of_tag(other), clock.timestamp(clock.trusted_ms(), Hlc(0))) else {
-            return false;
+    /// Makes this node and the sender of an offer distrust the drafts from before this node's power failure. Returns whether
+    /// the sender still has the offer's bases then, or `None` if a step has failed.
+    async fn announce_power_failure(
+        self: &Arc<Self>,
+        sender: NodeTag,
+        keys: &[StorageKey],
+        bases: &[&Summary],
+    ) -> Option<bool> {
+        let (view, clock, time) = (self.peers.view(), &self.replica.clock, self.peers.request_timeout());
+        let (sender, now) = (view.index_of_tag(sender)? as u16, clock.timestamp(clock.trusted_ms(), Hlc(0)).ok()?);
+        let mut calls = Calls::new(self, &view, time);
+        calls.send_to_all(&[view.me as u16, sender], &Request::Distrust(view.own().tag, now));
+        (calls.next().await?.1 == Response::Done && calls.next().await?.1 == Response::Done).then_some(())?;
+        let Response::Copies(copies) = self.call(&view, sender, Request::Inspect(keys.to_vec()), time).await else {
+            return None;
         };
-        let mut calls = Calls::new(self, &view, self.peers.request_timeout());
-        calls.send_to_all(&[view.me as u16, other as u16], &Request::Distrust(view.own().tag, now));
-        matches!((calls.next().await, calls.next().await), (Some((_, Response::Done)), Some((_, Response::Done))))
+        let digests = copies.summaries.into_iter().map(|copy| Some(copy?.digest)).collect::<Option<Vec<_>>>()?;
+        Some(digests.into_iter().eq(bases.iter().map(|base| base.digest)))
     }
 }
 
@@ -195,9 +205,7 @@ impl Participant {
         if self.replica.is_stalled() {
             return unable;
         }
-        let is_trusted =
-            |id: GroupId| self.distrusted.lock().get(&id.executor).is_none_or(|until| id.timestamp > *until);
-        let is_checked = || of_voter.is_some_and(is_trusted);
+
         let has_mark = |own: &[Summary], at: usize| {
             offers.get(at).and_then(|one| one.mark).is_some_and(|mark| own[at].seen.covers(&mark))
         };
@@ -211,7 +219,7 @@ impl Participant {
             let is_logged = self.commit(Batch::new(), first.sync).await == Response::Done;
             return Response::Voted(if is_logged { Vote::Accepted } else { Vote::Unknown });
         }
-        let judge = |own: &[Summary]| {
+        let judge = |own: &[Summary], is_checked: bool| {
             let view = self.peers.view();
             let parts = Vec::from_iter(keys.iter().zip(own).map(|(key, own)| ordered_parts(&view, (key, from), own)));
             check_all(parts.iter().enumerate().map(|(at, (ordered, deciding))| SecondOffer {
@@ -221,7 +229,7 @@ impl Participant {
                 is_written: at < offers.len(),
                 is_traceable: offers.get(at).is_none_or(|offer| offer.is_traceable),
                 has_mark: has_mark(own, at),
-                is_checked: is_checked(),
+                is_checked,
                 collected: first.write.gc_watermark,
             }))
         };
@@ -230,7 +238,10 @@ impl Participant {
             // The group that holds the lock may be waiting for this draft at its node. A refusal needs no lock, and is
             // final unless that group could still supersede the draft.
             if offers.iter().all(|offer| !offer.is_traceable)
-                && self.own_copies(&keys).await.is_some_and(|own| judge(&own) == Verdict::Reject(Vote::Refused))
+                && self
+                    .own_copies(&keys)
+                    .await
+                    .is_some_and(|own| judge(&own, of_voter.is_some()) == Verdict::Reject(Vote::Refused))
             {
                 return Response::Voted(Vote::Refused);
             }
@@ -243,7 +254,13 @@ impl Participant {
         let Some(own) = self.own_copies(&keys).await else { return self.abstain_from(&first.records) };
         let missing = offers.iter().enumerate().filter(|(at, _)| !has_mark(&own, *at));
         let writes = Vec::from_iter(missing.map(|(_, offer)| offer.write.clone()));
-        match judge(&own) {
+        let is_trusted = |distrusted: &BTreeMap<NodeTag, Hlc>| {
+            of_voter.is_some_and(|id| distrusted.get(&id.executor).is_none_or(|until| id.timestamp > *until))
+        };
+        // The trust lasts until the draft is stored.
+        let trust = Some(self.distrusted.read().await).filter(|distrusted| is_trusted(distrusted));
+        let is_checked = trust.is_some();
+        match judge(&own, is_checked) {
             Verdict::Reject(vote) => return Response::Voted(vote),
             Verdict::Complete => {
                 lock.fence(0);
@@ -252,10 +269,15 @@ impl Participant {
             }
             Verdict::Accept => {}
         }
-        let is_checked = is_checked();
-        let must_announce = self.is_unsure() && !is_broken(Mutation::ForgottenDraftsStayTrusted);
-        if !is_checked && (has_lost_vote || (must_announce && !self.announce_power_failure(from).await)) {
+        if has_lost_vote && !is_checked {
             return Response::Voted(Vote::Deferred);
+        }
+        if self.is_unsure() && !is_checked && !is_broken(Mutation::ForgottenDraftsStayTrusted) {
+            match self.announce_power_failure(from, &keys, &bases).await {
+                Some(true) => {}
+                Some(false) => return unable,
+                None => return Response::Voted(Vote::Deferred),
+            }
         }
         let oldest = offers.iter().filter_map(|offer| offer.mark).map(|mark| mark.hlc).min();
         // A draft from before a flush may have been computed from a value that is gone, and would bring it back.

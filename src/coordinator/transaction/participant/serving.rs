@@ -40,6 +40,7 @@ impl Participant {
 
     /// Serves a request of an executor or of a recovering node.
     pub fn serve(self: &Arc<Self>, request: Request, respond: Respond) {
+        tracing::trace!(node = %self.peers.glance().own().tag, ?request, "serving a step of a transaction");
         let (participant, condition) = (self.clone(), self.condition(&request));
         let admission = self.state.lock().admit(&request, condition, |keys| self.is_needed_for(keys));
         let compares = match admission {
@@ -69,7 +70,9 @@ impl Participant {
             Request::OfferChecked(id, offer) => {
                 spawn_work(async move { respond(participant.vote_again(offer, Some(id)).await) })
             }
-            Request::Distrust(node, until) => self.distrust(node, until, respond),
+            Request::Distrust(node, until) => {
+                spawn_work(async move { participant.distrust(node, until, respond).await })
+            }
             Request::Vote(group, ballot, decision) => {
                 let respond = if ballot == Ballot::default() { respond } else { self.qualify_promise(&group, respond) };
                 self.vote(Batch::new(), group, ballot, decision, (false, &[]), respond)
