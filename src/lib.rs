@@ -37,9 +37,12 @@
 //!
 //! # The path of a write
 //!
-//! `server` reads bytes, `resp` splits them into requests, and `command` turns each request into operations. `coordinator` runs
-//! a quorum machine for each operation: `replica` stores the local copy through `storage`, and `peer` sends it to the other
-//! replicas. The reply returns along the same path.
+//! `server` reads bytes, `resp` splits them into requests, and `command` turns each request into operations. `coordinator`
+//! sends a write to its key's first home node, which runs it on a private copy from `replica`. The result is a *draft*.
+//! [`coordinator::draft`] logs it through `storage`, and offers it through `peer` to the other home nodes, which log it too. Each
+//! node votes after its fsync, and the machines in [`dynamo::draft`] count the votes. A node that knows of two stores the draft, and
+//! the reply returns along the same path. What fits no draft takes [locks](coordinator::transaction), and a `DYN.*` write is
+//! stored first and replicated afterwards.
 
 // Proving that the nested futures of a request are `Send` can exceed the default depth in an incremental build.
 #![recursion_limit = "256"]

@@ -68,8 +68,8 @@ pub fn translate(kind: RequestKind, body: &mut Bytes) -> Result<(RequestKind, Op
 
 /// Removes the trailer from a frame of offers in one of release 0.8's kinds, which has only plain writes and the drafter's vote.
 pub fn take_offers(kind: RequestKind, body: &mut Bytes) -> Result<Offers, Damaged> {
-    let (records, cutoffs, are_logged): (Vec<Arc<[Record]>>, Vec<Option<u64>>, Vec<bool>) = match kind {
-        RequestKind::RecordedDraft => (take_trailer(body)?, Vec::new(), Vec::new()),
+    let (records, cutoffs, are_logged): (Vec<Arc<[Record]>>, Vec<Option<u64>>, _) = match kind {
+        RequestKind::RecordedDraft => (take_trailer(body)?, Vec::new(), Vec::<bool>::new()),
         RequestKind::RenewingDraft => take_trailer(body).map(|(records, cutoffs)| (records, cutoffs, Vec::new()))?,
         RequestKind::LoggedDraft => take_trailer(body)?,
         _ => Default::default(),

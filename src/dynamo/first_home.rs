@@ -543,8 +543,9 @@ impl Leases {
             peer.is_silent = false;
             peer.is_overruled &= !reply.is_granted;
             peer.is_taken_over &= !is_granted || peer.is_overruled;
-            self.one_way.reached(from, now);
         }
+        // A late reply counts too, because the timeout needs a few probes to follow a link that has become slower.
+        self.one_way.reached(from, now);
         self.generation += u64::from(was_interrupted);
         self.slow_peers.record(from, now.saturating_sub(sent_at));
         if now >= sent_at + timeout {

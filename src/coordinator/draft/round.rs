@@ -15,8 +15,10 @@ use super::proposal::{Author, Proposal, Setting};
 use crate::coordinator::first_homes::TakeoverGuard;
 use crate::coordinator::previous_release;
 use crate::coordinator::request::waits::Cause;
-use crate::coordinator::transaction::participant::lost_drafts::{Unasked, round_note_key, unasked};
+use crate::coordinator::transaction::participant::lost::Unasked;
+use crate::coordinator::transaction::participant::lost_drafts::{round_note_key, unasked};
 use crate::domain::fault_injection::{Mutation, is_broken};
+use crate::domain::key::StorageKey;
 use crate::dynamo::draft::proposer::{Effects, Event, Outcome, Stage};
 use crate::dynamo::draft::votes::Vote;
 use crate::dynamo::draft::voting::vote_of;
@@ -109,7 +111,8 @@ fn note_of<A: Author>(proposals: &[Proposal<A>]) -> Option<Bytes> {
 
 /// Builds the frame of each voter.
 fn frames<A: Author>(setting: &Setting<A>, proposals: &[Proposal<A>], shared: &Offers) -> SmallVec<[Frame; 2]> {
-    let mut parts: SmallVec<[(u16, Requests, Offers, Vec<u32>); 2]> = SmallVec::new();
+    type Part = (u16, Requests, Offers, Vec<u32>);
+    let mut parts = SmallVec::<[Part; 2]>::new();
     for (at, proposal) in (0..).zip(proposals) {
         for node in proposal.machine.votes().nodes() {
             let part = parts.iter().position(|part| part.0 == node).unwrap_or_else(|| {
@@ -121,7 +124,7 @@ fn frames<A: Author>(setting: &Setting<A>, proposals: &[Proposal<A>], shared: &O
             positions.push(at);
         }
     }
-    let frame = |(node, requests, offers, positions): (u16, Requests, Offers, _)| {
+    let frame = |(node, requests, offers, positions): Part| {
         let mut body = requests.into_body();
         previous_release::put_offers(&mut body, &offers, setting.view.node(node).link.as_deref());
         Frame { node, body, positions }
@@ -146,10 +149,16 @@ impl<A: Author> Round<A> {
         let (note, sync) = (note_of(&proposals), writers().any(|proposal| proposal.sync));
         let logs_writes = writers().all(|proposal| proposal.logs_writes);
         let needs_fsync = note.is_some() && (sync || replica.store().fsync() == Fsync::Always);
+        let membership = &participant.peers.membership;
+        // In these databases, a voter goes on writing when it is cut off, and would then overlook a draft that it only holds.
+        let writes_in_a_cut = |key: &StorageKey| {
+            let policy = view.policy_of(key);
+            (view.has_regions() && view.is_regional(policy)) || membership.is_best_effort(view, key.database(), policy)
+        };
         let is_early = needs_fsync
             && logs_writes
-            && !(view.has_regions() && writers().any(|proposal| view.is_regional(view.policy_of(proposal.key()))))
-            && previous_release::is_confirmed(&participant.peers.membership);
+            && !writers().any(|proposal| writes_in_a_cut(proposal.key()))
+            && previous_release::is_confirmed(membership);
         let offers = Offers {
             early_round: is_early.then_some(number),
             is_transaction: A::IS_TRANSACTION,

@@ -13,6 +13,7 @@ use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::transaction::locks::Pass;
 use crate::coordinator::{Caller, CallerState, Coordinator};
 use crate::domain::causality::NodeTag;
+use crate::domain::key::Token;
 use crate::dynamo::message::operation::{Failure, Operation, Outcome};
 use crate::dynamo::plain_write::attempts::{Access, Attempts, Delay, Event, NextRound, Stage};
 use crate::membership::resets::ResetDigest;
@@ -34,6 +35,8 @@ pub struct Rounds<'a> {
     attempts: Attempts<Instant>,
     /// The flushes and swaps that this node knew when the batch began.
     known_resets: ResetDigest,
+    /// The keys of the writes that run again after [`Event::Unlogged`].
+    unlogged: Vec<Token>,
 }
 
 impl<'a> Rounds<'a> {
@@ -47,7 +50,7 @@ impl<'a> Rounds<'a> {
     ) -> Rounds<'a> {
         let attempts = Attempts::new(deadline, forwarding == Forwarding::Never);
         let known_resets = coordinator.membership().resets.digest();
-        Rounds { coordinator, caller, is_local, forwarding, attempts, known_resets }
+        Rounds { coordinator, caller, is_local, forwarding, attempts, known_resets, unlogged: Vec::new() }
     }
 
     /// Runs one round. Also returns the operations that have to be planned again, with their positions.
@@ -210,7 +213,10 @@ impl<'a> Rounds<'a> {
                 Ended::NotStarted(write, node) => (Event::WriteRefused(node), write),
                 Ended::Again(operation, event) => (event, operation),
             };
-            if matches!(event, Event::Declined | Event::Unassigned) {
+            if event == Event::Unlogged && !operation.kind.is_read() {
+                self.unlogged.push(operation.key.token());
+            }
+            if matches!(event, Event::Declined | Event::Unassigned | Event::Unlogged) {
                 self.caller.read_budget.inspect(|read_budget| read_budget.claim_again());
             }
             let stage = self.step(event);
@@ -339,7 +345,18 @@ impl<'a> Rounds<'a> {
             }
             not_started = still.into_iter().map(|(at, operation, stage)| (places[at], operation, stage)).collect();
         }
+        self.doubt_unlogged(batch, &mut outcomes);
         (outcomes, waits)
+    }
+
+    /// A write that has failed to supersede its own note may still take effect.
+    fn doubt_unlogged(&self, batch: &[Access], outcomes: &mut [Outcome]) {
+        for (at, outcome) in outcomes.iter_mut().enumerate().filter(|_| !self.unlogged.is_empty()) {
+            let has_note = batch.get(at).is_none_or(|(token, writes)| *writes && self.unlogged.contains(token));
+            if has_note && matches!(outcome, Outcome::Failed(_)) {
+                *outcome = Outcome::Failed(Failure::WriteUnsure { acknowledged: 0, needed: 2 });
+            }
+        }
     }
 }
 

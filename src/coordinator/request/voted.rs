@@ -29,6 +29,7 @@ use crate::dynamo::draft::votes::Votes;
 use crate::dynamo::first_home::Contact;
 use crate::dynamo::message::operation::Operation;
 use crate::dynamo::message::transaction::GroupId;
+use crate::dynamo::plain_write::attempts;
 use crate::membership::view::View;
 use crate::replica::write::offer::Budget;
 use crate::runtime::env::{spawn, yield_to_ready};
@@ -73,7 +74,7 @@ impl Coordinator {
             at,
             operation,
             outcome: None,
-            is_unassigned: false,
+            reason: attempts::Event::Declined,
         });
         self.draft_queue.0.lock().waiting.extend(queued);
         self.schedule_drafts();
@@ -169,7 +170,9 @@ impl Coordinator {
         let (mut proposals, mut large, mut declined) = (Vec::with_capacity(count), Vec::new(), Replies::default());
         for queue in keys {
             if !queue.operations.iter().all(is_assigned) {
-                declined.decline(queue.operations.into_iter().map(|queued| Queued { is_unassigned: true, ..queued }));
+                declined.decline(
+                    queue.operations.into_iter().map(|queued| Queued { reason: attempts::Event::Unassigned, ..queued }),
+                );
                 continue;
             }
             match self.choose_voters(&setting.view, &queue, &mut contacts).filter(|_| may_draft && budget.bytes > 0) {

@@ -11,6 +11,7 @@
 //! - A node that has lost data may have lost locks and votes too. It [abstains](abstention) until all earlier
 //!   groups have ended. After a power failure, it [compares](comparing) each key before it grants the lock.
 
+pub(in crate::coordinator) mod lost;
 mod notes;
 mod groups;
 mod copies;
@@ -105,7 +106,7 @@ pub struct Participant {
     pub(in crate::coordinator) log_queue: LogQueue,
     /// How often a voter has refused a draft of this node.
     pub drafts_refused: AtomicU64,
-    lost_drafts: lost_drafts::LostDrafts,
+    lost_drafts: lost::LostDrafts,
     /// The nodes that may have forgotten drafts in a power failure, each with a timestamp above those drafts.
     distrusted: tokio::sync::RwLock<BTreeMap<NodeTag, Hlc>>,
 }

@@ -116,13 +116,16 @@ pub struct Draft {
     own_vote: Vote,
     /// It is set exactly from [`Stage::Storing`] on, and never changes.
     outcome: Option<Outcome>,
+    /// Whether the draft has got as far as [`Stage::Voting`].
+    was_offered: bool,
     /// Whether this node's log has the result. Only a committed draft is stored.
     is_stored: bool,
 }
 
 impl Draft {
     pub fn new(effect: Effect, votes: Votes) -> Draft {
-        Draft { stage: Stage::Logging, effect, votes, own_vote: Vote::Pending, outcome: None, is_stored: false }
+        let (stage, own_vote) = (Stage::Logging, Vote::Pending);
+        Draft { stage, effect, votes, own_vote, outcome: None, was_offered: false, is_stored: false }
     }
 
     pub fn stage(&self) -> Stage {
@@ -137,6 +140,11 @@ impl Draft {
     /// The draft holds its keys until it has an outcome.
     pub fn outcome(&self) -> Option<Outcome> {
         self.outcome
+    }
+
+    /// Whether another node may know of the draft. If not, only a restart can finish it, and only while its bases are current.
+    pub fn was_offered(&self) -> bool {
+        self.was_offered
     }
 
     /// The votes so far.
@@ -179,7 +187,7 @@ impl Draft {
         let (before, mut effects) = (self.stage, Effects::default());
         match (self.stage, event) {
             (Stage::Logging, Event::Logged { has_voted }) => {
-                self.stage = Stage::Voting;
+                (self.stage, self.was_offered) = (Stage::Voting, true);
                 if has_voted || self.effect == Effect::None {
                     self.own_vote = Vote::Accepted;
                 }

@@ -351,3 +351,18 @@ fn each_takeover_is_reported_once_and_its_generation_ends_with_it() {
         assert_eq!(world.nodes[1].reenter(generation, world.now), None);
     }
 }
+
+#[test]
+fn a_node_whose_probes_are_answered_late_can_still_call() {
+    let mut leases = Leases::new(tag(0), 1, TIMEOUT);
+    leases.observe(0, true);
+    assert_eq!(leases.choose(&[0, 1, 2].map(reachable), None, Duration::ZERO, false), Choice::Wait);
+    let probe = Probe { status: Status::default(), suspects: Vec::new(), lease_ms: 200, is_in_use: false };
+    let round_trip = TIMEOUT + 50 * STEP;
+    for (now, peer) in (1..4).flat_map(|round| [1, 2].map(|peer| (round * round_trip, tag(peer)))) {
+        leases.waited(peer, round_trip);
+        leases.probed(peer, true, &probe, now);
+        assert!(!leases.cannot_call(), "at {now:?}");
+        leases.answered(peer, Some(ProbeReply::default()), now);
+    }
+}

@@ -44,6 +44,9 @@ pub enum Event {
     Unassigned,
     /// The operation got no draft, or its draft has lost.
     Declined,
+    /// The disk hangs with the note of the operation's draft, which no other node has seen. A later write of the key
+    /// supersedes that note. Without one, a restart may still finish the draft.
+    Unlogged,
     /// The first home has no memory for the write.
     NoMemory,
     /// The operation has to wait for other work on its key, and gets this failure if that takes too long.
@@ -225,7 +228,7 @@ impl<T: Time> Attempts<T> {
             Event::Postponed(failure) => Stage::Drafting(failure),
             // The write gets one more chance of a draft. If the leases keep changing, a transaction needs none.
             Event::Unassigned if self.is_first_round() => Stage::Drafting(Failure::Busy),
-            Event::Unassigned | Event::Declined => self.without_draft(Stage::Drafting(Failure::Busy)),
+            Event::Unassigned | Event::Declined | Event::Unlogged => self.without_draft(Stage::Drafting(Failure::Busy)),
             Event::Needs(Need::Transaction) => self.without_draft(Stage::Locking),
             Event::Needs(Need::Claim) => self.without_draft(Stage::Claiming),
             Event::Needs(Need::Comparison) if *self.compared_round.get_or_insert(self.round) == self.round => {

@@ -40,8 +40,8 @@ pub struct Queued {
     pub operation: Operation,
     /// The operation's outcome on the draft; `None` if it has not run or is declined.
     pub outcome: Option<Outcome>,
-    /// Whether it is declined only because the leases have changed while it was queued.
-    pub is_unassigned: bool,
+    /// Why it has not run, if it has no outcome.
+    pub reason: attempts::Event,
 }
 
 impl Queued {
@@ -50,8 +50,7 @@ impl Queued {
             Some(outcome) => Ended::Outcome(outcome),
             // The scheduler sends the steps separately.
             None if matches!(self.operation.kind, OperationKind::Sequence(_)) => Ended::Outcome(Outcome::Raced),
-            None if self.is_unassigned => Ended::Again(Box::new(self.operation), attempts::Event::Unassigned),
-            None => Ended::Again(Box::new(self.operation), attempts::Event::Declined),
+            None => Ended::Again(Box::new(self.operation), self.reason),
         }
     }
 }
@@ -270,6 +269,15 @@ impl Plain {
         machine: &Draft,
         replies: &mut Replies,
     ) {
+        if !machine.was_offered() {
+            // The origin recovers a forwarded write, and the steps of a sequence would return as new operations.
+            let may_repeat = |queued: &Queued| {
+                queued.ticket.is_none() && !matches!(queued.operation.kind, OperationKind::Sequence(_))
+            };
+            let repeated: Operations;
+            (repeated, self.operations) = std::mem::take(&mut self.operations).into_iter().partition(may_repeat);
+            replies.decline(repeated.into_iter().map(|queued| Queued { reason: attempts::Event::Unlogged, ..queued }));
+        }
         view.nodes.iter().for_each(|node| coordinator.replica.in_flight.miss(node.tag));
         coordinator.stats.quorums_missed.fetch_add(self.operations.len() as u64, Relaxed);
         let failure = Failure::WriteUnsure { acknowledged: machine.acknowledged(), needed: self.policy.w };

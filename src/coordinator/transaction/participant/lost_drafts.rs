@@ -16,6 +16,7 @@
 
 use super::Participant;
 use super::comparing::voters;
+use super::lost::{LostDraft, Name, Unasked};
 use super::second_offers::{second_offers, vote_in};
 use crate::coordinator::peers::RETRY_PAUSE;
 use crate::coordinator::transaction::calls::Calls;
@@ -37,12 +38,10 @@ use crate::storage::commit::batch::Batch;
 use crate::storage::error::StorageError;
 use bytes::Bytes;
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
-use smallvec::SmallVec;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Notify, Semaphore, watch};
+use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
 
 /// The longest pause between two offers of a lost draft.
@@ -50,30 +49,6 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 
 /// The most lost drafts that are offered at once.
 const ATTEMPTS_MAX: usize = 256;
-
-/// The home nodes that have certainly got no offer of a draft.
-pub type Unasked = SmallVec<[NodeTag; 2]>;
-
-/// The token of a draft's first written key, its last timestamp, and its drafter. A round's note has its number instead.
-type Name = [u64; 3];
-
-/// The lost drafts of one node.
-#[derive(Default)]
-pub(super) struct LostDrafts {
-    drafts: Mutex<BTreeMap<Name, Arc<LostDraft>>>,
-    added: Notify,
-}
-
-struct LostDraft {
-    draft: LoggedDraft,
-    /// Whether the note has the writes. Otherwise the draft cannot be offered, and this node has not acknowledged it.
-    is_complete: bool,
-    unasked: Mutex<Unasked>,
-    /// Set once another node that holds the draft has offered it.
-    is_chosen: watch::Sender<bool>,
-    /// Garbage collection and ring changes wait for it.
-    _epoch: EpochGuard,
-}
 
 fn name_of(draft: &LoggedDraft) -> Name {
     [draft.writes[0].key.token().0, draft.last.0, draft.id.executor.0]
@@ -293,9 +268,10 @@ impl Participant {
         let mut written =
             Vec::from_iter(draft.writes.iter().flat_map(|write| self.locks.drafts.lost_votes_on(&write.key)));
         written.retain(|vote| (vote.drafter, vote.timestamp) == (draft.id.executor, draft.last));
+        let may_return = |tag: &NodeTag| view.index_of_tag(*tag).is_some_and(|node| !view.node(node as u16).is_dead);
         let next = match next {
             // A node that has got no offer may hold a rival, which the node without data may have acknowledged instead.
-            Recovery::StoreIfUnchanged if !lost.unasked.lock().is_empty() => Recovery::Wait,
+            Recovery::StoreIfUnchanged if lost.unasked.lock().iter().any(may_return) => Recovery::Wait,
             Recovery::StoreIfUnchanged | Recovery::Yield if !may_be_acknowledged => Recovery::Withdraw,
             Recovery::StoreIfUnchanged | Recovery::WithdrawIfChanged => match self.has_changed(&written).await {
                 Some(true) => Recovery::Withdraw,
