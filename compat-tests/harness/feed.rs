@@ -80,8 +80,21 @@ impl Feed {
     }
 
     /// Compares what each subscriber has received with the order of the writes.
-    pub fn check(mut self) -> Findings {
+    pub fn check(self) -> Findings {
         self.flush_links();
+        self.compare(drain)
+    }
+
+    /// Finds the repeated messages after a fault. A subscriber that has missed one may have been disconnected for that.
+    pub fn repeated(self) -> Vec<String> {
+        let drain_until_closed = |subscriber: &mut Connection| {
+            let _ = subscriber.send(&["PUNSUBSCRIBE"]);
+            std::iter::from_fn(|| message_in(&subscriber.receive().ok()?)).collect()
+        };
+        self.compare(drain_until_closed).repeated
+    }
+
+    fn compare(mut self, drain: impl Fn(&mut Connection) -> Vec<(String, String)>) -> Findings {
         self.writes.sort_by_key(|write| write.position);
         let mut findings = Findings::default();
         for (subscriber, node) in self.subscribers.iter_mut().zip(&self.nodes) {
@@ -113,11 +126,11 @@ fn count(messages: &[&String], wanted: &str) -> usize {
 /// The channel and text of each message that a subscriber's node has queued. It ends the pattern subscriptions.
 pub fn drain(subscriber: &mut Connection) -> Vec<(String, String)> {
     subscriber.send(&["PUNSUBSCRIBE"]).expect("the subscriber is connected");
-    let mut received = Vec::new();
-    while let [_, _, channel, message] = subscriber.receive().expect("the subscriber is connected").items() {
-        received.push((channel.text(), message.text()));
-    }
-    received
+    std::iter::from_fn(|| message_in(&subscriber.receive().expect("the subscriber is connected"))).collect()
+}
+
+fn message_in(value: &Value) -> Option<(String, String)> {
+    if let [_, _, channel, message] = value.items() { Some((channel.text(), message.text())) } else { None }
 }
 
 /// Pushes in a random form. The forms run at the key's first home node, at the client's node, and at another key's.

@@ -67,6 +67,14 @@ pub struct Setting<A: Author> {
     pub gc_watermark: Hlc,
 }
 
+impl<A: Author<Context: Clone>> Clone for Setting<A> {
+    fn clone(&self) -> Self {
+        let Setting { participant, context, view, epoch, id, gc_watermark } = self;
+        let (participant, context, view, epoch) = (participant.clone(), context.clone(), view.clone(), epoch.clone());
+        Setting { participant, context, view, epoch, id: *id, gc_watermark: *gc_watermark }
+    }
+}
+
 /// A draft that is offered to the other home nodes.
 pub struct Proposal<A> {
     /// Its bases start with the written keys, in the order of the writes.

@@ -191,6 +191,12 @@ impl Coordinator {
             self.schedule_drafts();
         }
         large.into_iter().for_each(|(queue, bytes)| self.start_large_round(queue, bytes));
+        // A draft whose note lacks its write takes two fsyncs, and so would the others in its round.
+        let unlogged = Vec::from_iter(proposals.extract_if(.., |proposal| !proposal.logs_writes));
+        if !unlogged.is_empty() {
+            let turn = turn.as_ref().and_then(|turn| self.first_homes.resume(turn.generation));
+            Round::start(setting.clone(), unlogged, turn, Vec::new());
+        }
         if !proposals.is_empty() {
             Round::start(setting, proposals, turn, Vec::new());
         }

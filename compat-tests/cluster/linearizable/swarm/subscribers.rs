@@ -41,7 +41,7 @@ pub fn around(step: usize, tag: &str, nodes: &[SocketAddr], faulty: Option<usize
     // The late messages of the faulty node have arrived by the end of this check.
     let after = check_healthy("after");
     Findings {
-        repeated: [before.repeated, feed.check().repeated, after.repeated].concat(),
+        repeated: [before.repeated, feed.repeated(), after.repeated].concat(),
         disordered: [before.disordered, after.disordered].concat(),
     }
 }

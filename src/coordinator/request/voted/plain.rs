@@ -27,6 +27,10 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Weak};
 use tokio::time::Instant;
 
+/// From this size on, a note lacks the result of a small edit. Three nodes would otherwise log the whole value each time,
+/// because repair may replace the base of a logged patch.
+const UNLOGGED_EDIT_BYTES_MIN: usize = 4 << 10;
+
 /// An operation whose batch is waiting for it.
 pub struct Queued {
     /// Weak, because the batch refers to the coordinator that owns the queue.
@@ -190,6 +194,8 @@ impl Plain {
             return None;
         }
         let patch = (effect != Effect::Overwrites).then(|| offer.patch(replica, &key)).flatten();
+        let state_bytes = offer.state.as_ref().map_or(0, Offered::bytes);
+        let is_small_edit = patch.is_some() && state_bytes >= UNLOGGED_EDIT_BYTES_MIN;
         let (state, offered) = match &offer.state {
             Some(Offered::Object(object)) => {
                 (Some(NewState::Object(object.clone())), smallvec![Offered::Object(patch.unwrap_or(object.clone()))])
@@ -200,8 +206,8 @@ impl Plain {
             Some(Offered::Metadata(head)) => (Some(NewState::unlogged()), smallvec![Offered::Metadata(head.clone())]),
             None => (None, SmallVec::new()),
         };
-        budget.bytes = budget.bytes.saturating_sub(offer.state.as_ref().map_or(0, Offered::bytes) as u64);
-        let logs_writes = !budget.allows_large && !matches!(offer.state, Some(Offered::Metadata(_)));
+        budget.bytes = budget.bytes.saturating_sub(state_bytes as u64);
+        let logs_writes = !budget.allows_large && !is_small_edit && !matches!(offer.state, Some(Offered::Metadata(_)));
         let is_voter = |ticket: &Arc<Ticket>| votes.nodes().any(|node| view.node(node).tag == ticket.origin);
         let may_acknowledge = logs_writes
             && strictest.w == 2
