@@ -76,6 +76,7 @@ use crate::dynamo::message::control::{Control, DiskState, JoinRequest, Reached, 
 use crate::peer::handshake::{Level, PROTOCOL_LEVEL};
 use crate::peer::settings::PeerSettings;
 use crate::replica::clock::NodeClock;
+use crate::runtime::news::News;
 use announced_address::AnnouncedAddress;
 use arc_swap::{ArcSwap, Guard};
 use change_state::ChangeStatus;
@@ -206,8 +207,8 @@ pub struct Membership {
     /// Whether this node has synchronized its cluster state with another node since it started.
     compared: watch::Sender<bool>,
     /// The version of the configuration that the view shows.
-    versions: watch::Sender<u64>,
-    change: watch::Sender<Arc<ChangeStatus>>,
+    version: News<u64>,
+    change: News<Arc<ChangeStatus>>,
     /// Why this node must stop serving, if it must.
     gone: watch::Sender<Option<Dismissal>>,
     /// Whether this node has lost [`contact`] with a quorum.

@@ -106,15 +106,11 @@ impl Node {
         if is_broken(Mutation::UnplacedServes) {
             return pending().await;
         }
-        let mut versions = self.membership.versions();
+
         // A node that has just moved to another cluster is still waiting for its place.
         let has_place =
             |view: &View| view.phase != Phase::Stable || view.is_in_ring(view.me) || !self.membership.is_formed();
-        while has_place(&self.membership.view()) {
-            if versions.changed().await.is_err() {
-                return pending().await;
-            }
-        }
+        self.membership.until_view(|view| !has_place(view)).await;
         tracing::info!("this node no longer has a place in the ring; redirecting its clients");
         self.close(LEAVING_LINGER).await;
         self.replica.retire();

@@ -2,6 +2,7 @@
 
 pub mod heap;
 pub mod env;
+pub mod news;
 pub mod offload;
 pub mod ticks;
 pub mod background;

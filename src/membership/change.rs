@@ -27,7 +27,7 @@ use crate::runtime::env::{boxed, random_u64, spawn};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
@@ -38,9 +38,9 @@ const VOTE_TIMEOUT: Duration = Duration::from_secs(2);
 const PROPOSAL_STAGGER: Duration = Duration::from_millis(700);
 
 impl Membership {
-    /// Wakes on every new version of the configuration, once the view shows it.
-    pub fn versions(&self) -> watch::Receiver<u64> {
-        self.versions.subscribe()
+    /// Waits until the view meets a condition, which is checked for each new version of the configuration.
+    pub async fn until_view(&self, is_met: impl Fn(&View) -> bool) {
+        self.version.until(|_| is_met(&self.view())).await;
     }
 
     /// Records this node's progress. It is sent to the other nodes as soon as it changes, and also periodically.
@@ -60,18 +60,18 @@ impl Membership {
     /// Whether another node has reported that it uses the configuration of `view`. This is always true before the first
     /// ring change.
     pub fn is_in_step(&self, view: &View, member: &NodeId) -> bool {
-        let change = self.change.borrow();
+        let change = self.change();
         view.version == 0 || change.version == view.version && change.progress.contains_key(member)
     }
 
     /// Returns the status of the ring change, as far as this node knows it.
     pub fn change(&self) -> Arc<ChangeStatus> {
-        self.change.borrow().clone()
+        self.change.get()
     }
 
-    /// Returns a receiver that wakes when the result of [`Membership::change`] changes.
-    pub fn change_news(&self) -> watch::Receiver<Arc<ChangeStatus>> {
-        self.change.subscribe()
+    /// Waits until the result of [`Membership::change`] meets a condition.
+    pub async fn until_change(&self, is_met: impl Fn(&ChangeStatus) -> bool) {
+        self.change.until(|change| is_met(change)).await;
     }
 
     /// Whether a majority of the voters confirm that `version` is the latest configuration. Returns false if too few
@@ -192,9 +192,7 @@ impl Driver {
             let way = |id: &NodeId| self.peers.way(id).map(|peer| (peer.link.clone(), peer.health.clone()));
             View::of(state, self.me.id, &rings, way).into_iter().for_each(|view| membership.show(view));
         }
-        if *membership.change() != status {
-            membership.change.send_replace(Arc::new(status));
-        }
+        membership.change.set(Arc::new(status));
         // A node in the read ring may always serve clients. A new node may serve once all nodes send it writes.
         let view = membership.view();
         let may_serve = view.is_read_from(view.me) || view.is_in_ring(view.me) && all_know;

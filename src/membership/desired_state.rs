@@ -92,9 +92,9 @@ impl Membership {
         late: &str,
     ) -> Result<(), NotDone> {
         self.requested_change(request).await.map_err(NotDone::NothingChanged)?;
-        let mut versions = self.versions();
+
         let is_done = |known: &Configuration| holds(&known.ring) && known.other.iter().all(&holds);
-        let done = async { while !is_done(&self.view().configuration) && versions.changed().await.is_ok() {} };
+        let done = self.until_view(|view| is_done(&view.configuration));
         timeout(CHANGE_TIMEOUT, done).await.map_err(|_| NotDone::NotEverywhere(late.to_owned()))
     }
 }

@@ -17,6 +17,7 @@ use crate::membership::view::{Rings, View};
 use crate::membership::{Command, Done, Hooks, Membership, NotDone, Settings, StartError, broadcast, clocks};
 use crate::peer::own_address::OwnAddress;
 use crate::runtime::env::{catch_panic, restart_on_panic, spawn};
+use crate::runtime::news::News;
 use crate::runtime::ticks;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
@@ -94,8 +95,8 @@ impl Membership {
             commands,
             formed: watch::Sender::new(false),
             compared: watch::Sender::new(false),
-            versions: watch::Sender::new(0),
-            change: watch::Sender::new(Arc::default()),
+            version: News::default(),
+            change: News::default(),
             gone: watch::Sender::new(None),
             cut_off: watch::Sender::new(false),
             progress: Mutex::default(),
@@ -541,7 +542,7 @@ impl Driver {
             let version = view.version;
             membership.databases.set(view.places.databases());
             membership.show(view);
-            membership.versions.send_if_modified(|known| std::mem::replace(known, version) != version);
+            membership.version.set(version);
         }
         self.resets.follow(resets::digest_of(&state), self.peers.iter().map(|peer| peer.id.tag()));
         let present: Vec<NodeId> = state.present().map(|member| member.id).collect();

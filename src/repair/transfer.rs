@@ -107,26 +107,19 @@ impl Ctx {
         if is_broken(Mutation::CopyBeforeAllKnow) {
             return;
         }
-        let mut news = self.membership.change_news();
-        let is_closed = news.wait_for(|change| change.version == self.version && change.all_know).await.is_err();
-        if is_closed {
-            pending::<()>().await;
-        }
+        self.membership.until_change(|change| change.version == self.version && change.all_know).await;
     }
 }
 
 /// Takes this node through each ring change. Never returns.
 pub async fn run(membership: Arc<Membership>, stability: Arc<StabilityDriver>, replica: Arc<Replica>) {
-    let mut versions = membership.versions();
     let (was_complete, copied) = (Arc::default(), Arc::default());
     let mut ctx = Ctx { membership, stability, replica, version: 0, was_complete, copied };
     loop {
-        versions.borrow_and_update();
         ctx.version = ctx.view().version;
         tokio::select! {
             biased;
-            // The sender lives as long as this task holds the membership.
-            _ = versions.changed() => {}
+            () = ctx.membership.until_view(|view| view.version != ctx.version) => {}
             () = more_lost(&ctx.replica) => {}
             () = take_part(ctx.clone()) => {}
         }

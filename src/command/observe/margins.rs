@@ -56,8 +56,9 @@ fn percent(part: u64, whole: u64) -> u64 {
 pub async fn count_forgotten(server: &Server) {
     let membership = server.coordinator.membership();
     membership.formed().await;
-    let (mut changes, mut counted) = (membership.change_news(), membership.view().configuration.last_death);
-    while changes.changed().await.is_ok() {
+    let mut counted = membership.view().configuration.last_death;
+    loop {
+        membership.until_view(|view| view.configuration.last_death != counted).await;
         let last_death = membership.view().configuration.last_death;
         server.members_forgotten.fetch_add(u64::from(last_death > counted), Relaxed);
         counted = last_death;

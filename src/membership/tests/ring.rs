@@ -75,14 +75,14 @@ async fn settled(nodes: &[&TestNode], members: usize) {
 async fn a_new_node_joins_a_cluster_with_data_and_serves_once_all_nodes_know_it() {
     let nodes = three_with_data().await;
     let policies = nodes[0].membership.view().policies;
-    let mut versions = nodes[0].membership.versions();
+    let mut version = nodes[0].membership.view().version;
     let four = newcomer(4, &nodes[1]).await;
     assert!(!four.membership.is_formed());
     let (mut phases, mut transfer) = (Vec::new(), None);
     while phases.last() != Some(&Phase::Stable) {
-        timeout(SOON, versions.changed()).await.unwrap().unwrap();
-        versions.borrow_and_update();
+        timeout(SOON, nodes[0].membership.until_view(|view| view.version != version)).await.unwrap();
         let view = nodes[0].membership.view();
+        version = view.version;
         phases.push(view.phase);
         if view.phase == Phase::Transfer {
             assert_eq!((view.ring.width(), view.other.as_ref().unwrap().ring.width()), (3, 4));

@@ -51,6 +51,7 @@ impl Steering {
         while let Some(until) = self.paused_until() {
             let mut changes = self.paused_until.subscribe();
             tokio::select! {
+                biased;
                 () = sleep_until(until) => {}
                 // This cannot fail, because `self` owns the sender.
                 _ = changes.changed() => {}
