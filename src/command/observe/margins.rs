@@ -58,7 +58,7 @@ pub async fn count_forgotten(server: &Server) {
     membership.formed().await;
     let mut counted = membership.view().configuration.last_death;
     loop {
-        membership.until_view(|view| view.configuration.last_death != counted).await;
+        membership.until_change(|_| membership.view().configuration.last_death != counted).await;
         let last_death = membership.view().configuration.last_death;
         server.members_forgotten.fetch_add(u64::from(last_death > counted), Relaxed);
         counted = last_death;
