@@ -50,8 +50,9 @@ pub use keyspace_events::KeyspaceEvents;
 pub use load::{Asked, Loaded, load};
 pub use table::Config;
 pub use value::{
-    AclPubsubDefault, AppendFsync, BestEffort, ClientListScope, Conflict, DebugCommand, EndpointType, LogFormat,
-    LogLevel, OutputLimit, OutputLimits, PortChoice, Reads, StorageEngine, TlsAuthClients, TlsCluster, UserLines,
+    AclPubsubDefault, AppendFsync, BestEffort, ClientListScope, Conflict, DebugCommand, EndpointType, FirstHomes,
+    LogFormat, LogLevel, OutputLimit, OutputLimits, PortChoice, Reads, StorageEngine, TlsAuthClients, TlsCluster,
+    UserLines,
 };
 
 use table::{ChangedBy, SETTINGS, Setting};

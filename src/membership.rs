@@ -67,7 +67,7 @@ use crate::domain::key::databases::Shown;
 use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::object::flush::FlushVectors;
 use crate::domain::policy::Policy;
-use crate::domain::ring_config::Quorums;
+use crate::domain::ring_config::{FirstHomes, Quorums};
 use crate::dynamo::gossip::detector;
 use crate::dynamo::gossip::identity::Dismissal;
 use crate::dynamo::gossip::state::StateError;
@@ -108,6 +108,8 @@ pub struct Settings {
     pub partitions: Partitions,
     /// The policies of the databases, used if this node founds the cluster.
     pub policies: [Policy; DATABASES as usize],
+    /// The first homes of the databases, used if this node founds the cluster.
+    pub first_homes: [FirstHomes; DATABASES as usize],
     /// The settings that all links share.
     pub peers: Arc<PeerSettings>,
     /// The timing of the failure detector.

@@ -79,6 +79,8 @@ impl Machine {
             ("seeds", &seeds.join(",")),
             ("protected-mode", "no"),
             ("partitions", "8"),
+            // The histories give the nodes their roles by a key's preference list.
+            ("first-homes", "spread"),
             ("appendfsync", plan.appendfsync),
             ("sloppy", if plan.sloppy { "yes" } else { "no" }),
             ("max-siblings", "1000"),

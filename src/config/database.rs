@@ -17,7 +17,8 @@ pub struct DatabaseSettings {
 
 impl DatabaseSettings {
     /// The keys of a table: the index, and settings with the same meaning as at the top level.
-    pub const KEYS: &[&str] = &["index", "n", "r", "w", "dw", "sloppy", "conflict", "best-effort", "reads"];
+    pub const KEYS: &[&str] =
+        &["index", "n", "r", "w", "dw", "sloppy", "conflict", "best-effort", "first-homes", "reads"];
 
     /// Whether the table contains this setting.
     pub fn names(&self, setting: &str) -> bool {

@@ -14,7 +14,7 @@ const HEAD: &str = "The configuration manual of dynamis-server. It lists every s
      node is one of the N nodes that store the replicas of a key.";
 
 const DATABASES: &str = "[[database]] tables give individual databases (SELECT 0 to 15) their own policy. Each has an index and any of n, \
-     r, w, dw, sloppy, conflict, best-effort and reads; omitted keys take the values above. An edit of a \
+     r, w, dw, sloppy, conflict, best-effort, first-homes and reads; omitted keys take the values above. An edit of a \
      table takes effect in the same way as one of those settings. See business-merge.toml, newest-wins.toml and read-engine.toml.";
 
 const EXAMPLE: &str =

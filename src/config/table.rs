@@ -9,8 +9,8 @@ use super::modules::Fraction;
 use super::range::{Range, Refusal};
 use super::value::{
     AclPubsubDefault, AppendFsync, BestEffort, ClientListScope, ClusterViewEvents, Conflict, DebugCommand,
-    EndpointType, EvictionPolicy, LogFormat, LogLevel, OutputLimits, Percentiles, PortChoice, Reads, StorageEngine,
-    TlsAuthClients, TlsCluster, UserLines, Value,
+    EndpointType, EvictionPolicy, FirstHomes, LogFormat, LogLevel, OutputLimits, Percentiles, PortChoice, Reads,
+    StorageEngine, TlsAuthClients, TlsCluster, UserLines, Value,
 };
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -616,6 +616,10 @@ settings! {
             "What a Redis command does without a majority of its keys' home nodes. no: it is refused. yes: fallback \
              nodes count, unreachable keys look absent, and transactions run without isolation. \
              auto: yes if R or W is below a majority of N and there are no regions, and otherwise no.";
+        first_homes("first-homes"): FirstHomes = "auto", "", Range::OneOf(FirstHomes::WORDS), by_database,
+            "Which home node runs a key's writes. shared: the same one for all keys with the same home nodes, so that \
+             transactions on them take one round trip. spread: each of them in turn, which balances the load. auto: \
+             shared in a cluster of three nodes, and spread in any other.";
         reads("reads"): Reads = "quorum", "", Range::OneOf(Reads::WORDS), by_database,
             "How Redis commands read. quorum: from R replicas. leased: any home node answers by itself, but writes take \
              one more round trip and pause for about 110 ms when a node fails, and the clocks must run at nearly the same \

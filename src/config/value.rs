@@ -61,6 +61,15 @@ macro_rules! words {
 }
 
 words! {
+    /// Which home node runs a key's writes.
+    FirstHomes {
+        /// `Shared` in a cluster of three nodes, and otherwise `Spread`.
+        Auto = "auto",
+        /// The same one for all keys with the same home nodes.
+        Shared = "shared",
+        /// The first of its preference list.
+        Spread = "spread",
+    }
     /// How a database reads.
     Reads {
         /// From R replicas.

@@ -27,6 +27,12 @@ impl Coordinator {
         policy.uses_majorities() && !self.is_best_effort(view, database, policy)
     }
 
+    /// Whether one order holds for all Redis commands on a stored database that use these quorums.
+    #[inline]
+    pub fn orders_all_keys(&self, database: u8, quorums: (Option<u8>, Option<u8>)) -> bool {
+        self.is_strict(&self.glance(), database, self.session_policy(database, quorums))
+    }
+
     /// Whether an operation is refused without a majority.
     #[inline]
     pub(super) fn needs_majority(&self, view: &View, operation: &Operation, policy: Policy) -> bool {

@@ -33,7 +33,7 @@ use regions::Regions;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use quorums::Quorums;
+pub use quorums::{FirstHomes, Quorums};
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Phase {

@@ -13,12 +13,13 @@ use crate::domain::causality::NodeId;
 use crate::domain::fault_injection::{Mutation, is_broken};
 use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
 use crate::domain::ring_config::regions::{DatabaseKind, Regions};
-use crate::domain::ring_config::{Configuration, MemberList, Phase, Quorums};
+use crate::domain::ring_config::{Configuration, FirstHomes, MemberList, Phase, Quorums};
 use crate::dynamo::gossip::loss::Loss;
 use crate::dynamo::gossip::state::ClusterState;
 use crate::dynamo::message::change::Proposal;
 use crate::dynamo::message::control::{Control, PlaceRequest, Refusal};
 use crate::dynamo::read_lease;
+use crate::peer::handshake::Level;
 use crate::runtime::env::spawn;
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -31,6 +32,11 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 impl Membership {
     /// Requests a ring change. On error, nothing has changed.
     pub async fn requested_change(&self, request: RingRequest) -> Result<(), String> {
+        if matches!(request, RingRequest::FirstHomes(_, FirstHomes::Auto)) && !self.all_support(Level::V9) {
+            return Err(
+                "FIRST-HOMES auto needs a confirmed upgrade; nothing changed; run DYN.CONFIRMUPGRADE".to_owned()
+            );
+        }
         self.ask_driver(|done| Command::RequestChange { request, done }).await.ok_or(STOPPING)?
     }
 
@@ -51,11 +57,11 @@ impl Membership {
     }
 
     /// Sets by a vote whether a database shares its first homes. Returns once that is in effect.
-    pub async fn set_first_homes(&self, index: u8, are_shared: bool) -> Result<(), NotDone> {
+    pub async fn set_first_homes(&self, index: u8, first_homes: FirstHomes) -> Result<(), NotDone> {
         let late = "FIRST-HOMES is saved and will change, but is not in effect yet; DYN.RING shows what the change is \
              waiting for, and DYN.CANCEL withdraws it";
-        let holds = |list: &MemberList| list.quorums[usize::from(index)].shares_first_homes == are_shared;
-        self.complete_change(RingRequest::FirstHomes(index, are_shared), holds, late).await
+        let holds = |list: &MemberList| list.quorums[usize::from(index)].first_homes == first_homes;
+        self.complete_change(RingRequest::FirstHomes(index, first_homes), holds, late).await
     }
 
     /// Sets by a vote whether a database uses read leases. Returns once that is in effect.
@@ -319,7 +325,8 @@ impl Driver {
             RingRequest::Quorums(index, _) if state.requested_list().quorums[usize::from(*index)].is_local() => {
                 impossible("a local database chooses its own N, R and W; to set them, first give it another KIND")
             }
-            RingRequest::FirstHomes(_, true) if !state.requested_list().regions.is_empty() => {
+
+            RingRequest::FirstHomes(_, FirstHomes::Shared) if !state.requested_list().regions.is_empty() => {
                 impossible("FIRST-HOMES shared needs a cluster without regions")
             }
             RingRequest::InitialLeases(index) if state.desired_state.quorums.contains_key(index) => Ok(()),
@@ -456,16 +463,18 @@ pub(super) fn apply(desired_state: &mut DesiredState, configuration: &Configurat
         }
         RingRequest::InitialLeases(index) if desired_state.quorums.contains_key(&index) => {}
         RingRequest::InitialLeases(index) => apply(desired_state, configuration, me, RingRequest::Reads(index, true)),
-        RingRequest::FirstHomes(index, shares_first_homes) => {
+        RingRequest::FirstHomes(index, first_homes) => {
             let quorums = requested(index);
-            desired_state.quorums(index, Quorums { shares_first_homes, ..quorums })
+            desired_state.quorums(index, Quorums { first_homes, ..quorums })
         }
         RingRequest::Regions { regions, .. } => {
             let before = configuration.ring.with(desired_state, &configuration.removed, None);
             for (index, quorums) in (0..).zip(before.quorums) {
                 // A regional database without a stored kind is known only by its quorums.
-                if before.regions.0.len() > 1 && quorums == Quorums::two_in_each(&before.regions) {
-                    desired_state.quorums(index, Quorums::two_in_each(&regions));
+                if before.regions.0.len() > 1
+                    && quorums == Quorums::two_in_each(&before.regions).with_options_of(quorums)
+                {
+                    desired_state.quorums(index, Quorums::two_in_each(&regions).with_options_of(quorums));
                 }
             }
             desired_state.regions(regions);

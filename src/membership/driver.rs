@@ -445,6 +445,7 @@ impl Driver {
         let id = self.random.random::<u64>().max(1);
         let mut state = ClusterState::found(&self.me.cluster_name, id, *partitions, policies, self.me.id.tag());
         state.is_founded_even = !self.me.zone.is_empty();
+        state.founding_first_homes = self.settings.first_homes;
         state.admit(&self.me, false)?;
         self.adopt(state).await?;
         tracing::info!(cluster = format!("{id:016x}"), name = self.me.cluster_name, "founded a cluster");

@@ -1,8 +1,8 @@
 //! The changes to the ring that an operator can request.
 
 use crate::domain::causality::NodeId;
-use crate::domain::ring_config::Quorums;
 use crate::domain::ring_config::regions::Regions;
+use crate::domain::ring_config::{FirstHomes, Quorums};
 use std::collections::BTreeSet;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,7 +36,7 @@ pub enum RingRequest {
     /// Gives a stored database the quorums of a kind.
     Kind(u8, Quorums),
     /// Sets whether a stored database shares its first homes. The two requests above leave that unchanged.
-    FirstHomes(u8, bool),
+    FirstHomes(u8, FirstHomes),
     /// Sets whether a stored database uses read leases, which the other requests leave unchanged too.
     Reads(u8, bool),
     /// Gives a stored database read leases, unless an operator has already changed its quorums or options.

@@ -117,6 +117,7 @@ fn settings(me: JoinRequest, seeds: &[u16]) -> Settings {
         seeds: seeds.iter().map(|port| format!("127.0.0.1:{port}")).collect(),
         partitions: Partitions::new(64).unwrap(),
         policies: [Policy::default(); 16],
+        first_homes: Default::default(),
         peers: Arc::new(peers),
         detector: detector::Settings {
             probe_period: Duration::from_millis(100),

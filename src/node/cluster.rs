@@ -6,6 +6,7 @@ use crate::config::{Config, Conflict as ConfiguredConflict};
 use crate::domain::causality::NodeId;
 use crate::domain::key::Partitions;
 use crate::domain::policy::{Conflict, Policy};
+use crate::domain::ring_config::FirstHomes;
 use crate::dynamo::gossip::detector;
 use crate::dynamo::gossip::identity::Lineage;
 use crate::dynamo::gossip::registers::Registers;
@@ -111,6 +112,15 @@ pub(super) fn policies(config: &Config) -> [Policy; 16] {
     })
 }
 
+/// The configured first homes of a database.
+pub(super) fn first_homes(config: &Config, index: u8) -> FirstHomes {
+    match config.for_database(index).first_homes {
+        crate::config::FirstHomes::Auto => FirstHomes::Auto,
+        crate::config::FirstHomes::Shared => FirstHomes::Shared,
+        crate::config::FirstHomes::Spread => FirstHomes::Spread,
+    }
+}
+
 pub(super) async fn start_membership(
     config: &Config,
     given: &BTreeSet<String>,
@@ -140,6 +150,7 @@ pub(super) async fn start_membership(
         seeds,
         partitions,
         policies: policies(config),
+        first_homes: std::array::from_fn(|index| first_homes(config, index as u8)),
         peers,
         detector: detector::Settings::paced(
             Duration::from_millis(config.probe_period_ms),

@@ -10,7 +10,7 @@
 //! - An unedited setting changes nothing, and neither does a node that is new to the cluster. If it differs from the
 //!   cluster's value, it is reported with both values and the command that changes it.
 
-use super::cluster::policies;
+use super::cluster::{first_homes, policies};
 use super::error::StartError;
 use crate::command::admin::policy_settings::{self, NAMES};
 use crate::config::{Config, Reads};
@@ -202,6 +202,9 @@ async fn apply(coordinator: &Coordinator, config: &Config, index: u8, edits: &[D
                 let register = register_name(stored);
                 saved_here(coordinator.registers.change(|registers| registers.set(&register, text, now_ms, me)).await)?;
             }
+            "first-homes" => {
+                membership.requested_change(RingRequest::FirstHomes(stored, first_homes(config, index))).await?
+            }
             "reads" => {
                 membership.requested_change(RingRequest::Reads(stored, configured == Reads::Leased.word())).await?
             }
@@ -232,8 +235,9 @@ fn sentences(differences: &Differences) -> Vec<Sentence> {
     let mut groups: BTreeMap<Vec<&Difference>, Vec<u8>> = BTreeMap::new();
     for (index, differences) in differences {
         // Each of these has a command of its own.
-        let (apart, together): (Vec<_>, Vec<_>) =
-            differences.iter().partition(|difference| ["partitions", "reads"].contains(&difference.name));
+        let (apart, together): (Vec<_>, Vec<_>) = differences
+            .iter()
+            .partition(|difference| ["partitions", "first-homes", "reads"].contains(&difference.name));
         for group in apart.into_iter().map(|one| vec![one]).chain([together]).filter(|group| !group.is_empty()) {
             groups.entry(group).or_default().push(*index);
         }

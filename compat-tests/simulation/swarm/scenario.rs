@@ -116,6 +116,8 @@ pub struct Setup {
     pub kind: &'static str,
     /// Whether the databases have `FIRST-HOMES shared`.
     pub shares_first_homes: bool,
+    /// Whether they keep the default, which shares them among three nodes. With neither option, they are spread.
+    pub has_default_first_homes: bool,
     /// If they have `READS leased`, the milliseconds that each machine's boot clock counts in a second.
     pub lease_clocks: Option<Vec<u64>>,
 }
@@ -136,6 +138,7 @@ impl Setup {
             regions: Vec::new(),
             kind: "exact",
             shares_first_homes: false,
+            has_default_first_homes: false,
             lease_clocks: None,
         }
     }
@@ -168,6 +171,7 @@ impl Setup {
             },
             regions,
             shares_first_homes: false,
+            has_default_first_homes: false,
             lease_clocks: None,
         }
     }
@@ -214,6 +218,7 @@ impl Scenario {
         // With the seeds that cannot have leases, this makes a third of all.
         setup.lease_clocks = (options.random_ratio(3, 8) && setup.regions.is_empty() && setup.nodes <= 9)
             .then(|| (0..setup.nodes).map(|_| [1000, 1025, 1050][options.random_range(0..3)]).collect());
+        setup.has_default_first_homes = options.random_ratio(2, 3);
         let steps =
             Walk { setup: &setup, random, steps: Vec::new(), active: Vec::new(), left_ms: OUTAGE_MS_MAX }.draw();
         mix.expiries = !steps.iter().any(|step| matches!(step, Step::Begin(Trouble::WrongClock(..))));
@@ -243,6 +248,9 @@ impl Scenario {
     pub fn plan(&self) -> Plan {
         let Setup { nodes, sloppy, dw, appendfsync, self_healing, .. } = self.setup;
         let mut settings = vec![("dw", ["0", "1", "2"][dw])];
+        if self.setup.has_default_first_homes {
+            settings.push(("first-homes", "auto"));
+        }
         if self_healing {
             settings.extend([("auto-forget-after-ms", "2000"), ("auto-forget-below-n", "yes")]);
         }

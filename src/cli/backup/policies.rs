@@ -132,7 +132,13 @@ fn restore_one(cluster: &mut Cluster, index: &str, (saved, current): (&str, &str
         cluster.call(0, &command(&["KIND", "exact"]))?;
     }
     if value(saved, "first-homes") != value(current, "first-homes") && !has_regions(current) {
-        cluster.call(0, &command(&["FIRST-HOMES", value(saved, "first-homes").unwrap_or("spread")]))?;
+        // The choice affects only speed, and a cluster whose upgrade is not confirmed refuses the default.
+        let choice = value(saved, "first-homes").unwrap_or("auto");
+        if let Reply::Error(why) = cluster.try_call(0, &command(&["FIRST-HOMES", choice]))? {
+            notice(&format!(
+                "database {index} had FIRST-HOMES {choice} in the backup, but keeps its own choice: {why}"
+            ));
+        }
     }
     cluster.call(0, &command(&[quorums, options(saved, &["sloppy", "conflict", "best-effort"])].concat()))?;
     match (value(saved, "reads"), value(current, "reads")) {

@@ -7,7 +7,8 @@ use crate::coordinator::Coordinator;
 use crate::domain::policy::Conflict;
 
 /// The names of these settings.
-pub const NAMES: [&str; 9] = ["partitions", "n", "r", "w", "dw", "sloppy", "conflict", "best-effort", "reads"];
+pub const NAMES: [&str; 10] =
+    ["partitions", "n", "r", "w", "dw", "sloppy", "conflict", "best-effort", "first-homes", "reads"];
 
 /// The cluster's value of a setting for a database index, as the configuration would write it. `None` if the setting is
 /// not one of [`NAMES`].
@@ -23,6 +24,7 @@ pub fn in_force(coordinator: &Coordinator, index: u8, name: &str) -> Option<Stri
         "sloppy" => if policy.sloppy { "yes" } else { "no" }.to_owned(),
         "conflict" => if policy.conflict == Conflict::Newest { "newest" } else { "siblings" }.to_owned(),
         "best-effort" => coordinator.membership().best_effort(stored).word().to_owned(),
+        "first-homes" => view.configuration.ring.quorums[usize::from(stored)].first_homes.word().to_owned(),
         "reads" => {
             let is_leased = view.configuration.ring.quorums[usize::from(stored)].leases_reads;
             if is_leased { Reads::Leased } else { Reads::Quorum }.word().to_owned()

@@ -9,8 +9,8 @@ use crate::config::{BestEffort, Config, Reads};
 use crate::coordinator::Coordinator;
 use crate::domain::key::DATABASES;
 use crate::domain::policy::{Conflict, Policy};
-use crate::domain::ring_config;
 use crate::domain::ring_config::regions::DatabaseKind;
+use crate::domain::ring_config::{self, FirstHomes};
 use crate::dynamo::gossip::registers::Registers;
 use crate::membership::best_effort::register_name;
 use crate::membership::ring_request::RingRequest;
@@ -80,7 +80,7 @@ impl Quorums {
 }
 
 /// `DYN.DATABASE index [KIND local|regional|exact] [N n] [R r] [W w] [DW d] [SLOPPY yes|no] [CONFLICT siblings|newest]
-/// [BEST-EFFORT auto|yes|no] [FIRST-HOMES shared|spread] [READS quorum|leased]`: shows a database's policy, or sets it for the
+/// [BEST-EFFORT auto|yes|no] [FIRST-HOMES auto|shared|spread] [READS quorum|leased]`: shows a database's policy, or sets it for the
 /// whole cluster.
 pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Step, Reply> {
     let index = index(&arguments[1])?;
@@ -92,14 +92,15 @@ pub fn database(context: &mut CommandContext, arguments: &[Bytes]) -> Result<Ste
             fields.push(("kind", Reply::text(view.kind(stored).map_or("other", DatabaseKind::word))));
         }
         let options = view.configuration.ring.quorums[usize::from(stored)];
-        fields.extend(options.shares_first_homes.then(|| ("first-homes", Reply::text("shared"))));
+        let first_homes = Some(options.first_homes).filter(|choice| *choice != FirstHomes::Auto && !view.has_regions());
+        fields.extend(first_homes.map(|choice| ("first-homes", Reply::text(choice.word()))));
         fields.extend(options.leases_reads.then(|| ("reads", Reply::text("leased"))));
         return Ok(Step::Reply(Reply::fields(fields)));
     }
     let (kind_quorums, policy, best_effort) = match &arguments[2..] {
         [name, value] if is(name, "FIRST-HOMES") => {
-            let are_shared = one_of(value, [("shared", true), ("spread", false)])?;
-            let set = async move { coordinator.membership().set_first_homes(stored, are_shared).await };
+            let choice = one_of(value, FirstHomes::ALL.map(|choice| (choice.word(), choice)))?;
+            let set = async move { coordinator.membership().set_first_homes(stored, choice).await };
             return Ok(Step::Wait(Box::pin(async move { set_answer(index, set.await) })));
         }
         [name, value] if is(name, "READS") => {

@@ -32,6 +32,7 @@ pub mod proxy;
 mod segment;
 mod single_pass;
 mod pending_reply;
+mod pipeline;
 mod presence;
 mod read_time;
 mod reply_memory;
@@ -47,7 +48,7 @@ use crate::command::observe::{observers, phases};
 use crate::command::script::cache::LongRun;
 use crate::command::step::{Outcomes, Step, Waiting};
 use crate::command::table::execution::MultiKey;
-use crate::command::table::{self, Entry, Found, flag};
+use crate::command::table::{self, Entry, Found, Group, flag};
 use crate::command::{CommandContext, ScriptCommands, Server};
 use crate::coordinator::deliveries::Delivery;
 use crate::coordinator::request::waits::{Times, Waits};
@@ -608,6 +609,13 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
             && self.pending[self.order[next]].found.is_some_and(|Entry { command, .. }| {
                 command.publishes() || (command.is(flag::WRITE | flag::READONLY) && !command.runs_script())
             })
+    }
+
+    fn keeps_order(&self, number: usize) -> bool {
+        let PendingReply { found, scope, .. } = &self.pending[self.order[number]];
+        !self.isolation.is_open()
+            && found.is_some_and(|entry| entry.command.group != Group::Dynamis)
+            && pipeline::is_ordered(&self.server.coordinator, self.session.port_kind, *scope)
     }
 
     fn is_signal(&self, number: usize) -> bool {

@@ -33,9 +33,12 @@
 //!   [sequence](sequences), which the first home runs in order. If it declines, they restart under the rules above.
 //!
 //! # Ordering across keys
-//! - A [signal](Host::is_signal) takes effect only after the earlier writes of other kinds, so a worker never sees a job
-//!   before its data. A write that follows a signal on the same key, such as `LTRIM`, counts as part of that signal.
-//!   Otherwise each such pair would cost two rounds.
+//! - A command that [keeps its order](Host::keeps_order) takes effect after all earlier ones, and before all later ones.
+//!   [`order`] has the rules.
+//! - Among the other commands, a [signal](Host::is_signal) takes effect only after the earlier writes of other kinds, so a
+//!   worker never sees a job before its data. A write that follows a signal on the same key, such as `LTRIM`, counts as
+//!   part of that signal. Otherwise each such pair would cost two rounds.
+
 //! - The operations of `MGET` and similar commands are [joint](crate::dynamo::message::operation::LocalOptions::joint).
 //!
 //! # Retries
@@ -56,6 +59,7 @@
 //! - At a [boundary](Host::is_boundary) of a transaction, all earlier commands get their replies first.
 //! - When a command replies immediately or after a wait, the host may insert more commands directly after it (`EXEC`).
 
+mod order;
 mod sequences;
 mod task;
 
@@ -108,6 +112,8 @@ pub trait Host {
     fn reads_server_state(&self, next: usize) -> bool;
     /// Whether a command may begin while an earlier [`Step::Start`] has yet to start.
     fn may_overtake_start(&self, next: usize) -> bool;
+    /// Whether a command that has begun is ordered with those on other keys.
+    fn keeps_order(&self, number: usize) -> bool;
     /// Whether other clients wait for this command's write, as for a push to a queue.
     fn is_signal(&self, number: usize) -> bool;
     /// Whether a round with a joint operation takes effect at one moment, as it does on a single node.
@@ -288,6 +294,7 @@ fn take<H: Host>(
             if declared.is_empty() && !then.answers() {
                 declared = operations.iter().map(Place::of).collect();
             }
+            let is_ordered = host.keeps_order(number);
             tasks.push(Task {
                 number,
                 operations,
@@ -295,7 +302,8 @@ fn take<H: Host>(
                 then,
                 access,
                 reads_only: begun.reads_only,
-                is_signal: !begun.reads_only && host.is_signal(number),
+                is_signal: !is_ordered && !begun.reads_only && host.is_signal(number),
+                is_ordered,
                 is_sequenced: false,
                 pinned: None,
                 attempts,
@@ -332,6 +340,7 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, starts: &mut
         let read_ms = going.iter().any(|task| task.reads_only).then(|| host.time_of_reads(&outcomes));
         let write_ms = going.iter().any(|task| !task.reads_only).then(|| host.now_ms());
         tasks = Vec::with_capacity(staying.len());
+        let mut is_behind = false;
         for (mut task, share) in going.into_iter().zip(shares) {
             let mut outcomes: Outcomes = match share {
                 Share::Step { operation, step, part } => {
@@ -347,6 +356,11 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, starts: &mut
                     outcomes.get_mut(operation).map(|outcome| outcome.take_part(amounts)).into_iter().collect()
                 }
             };
+            // A read that starts again would return a later state than the reads that follow it.
+            let is_ordered_read = task.is_ordered && task.reads_only && task.then.answers() && !task.is_sequenced;
+            if is_ordered_read && is_behind && !matches!(task.then, Then::Committed(_)) {
+                outcomes.fill(Outcome::Deferred);
+            }
             let pinned = match (task.pinned.take(), &mut outcomes[..]) {
                 (Some(pinned), [outcome]) => {
                     outcome.clone_from(&pinned);
@@ -363,6 +377,7 @@ async fn finish<H: Host + Send>(host: &mut H, mut tasks: Vec<Task>, starts: &mut
             }
             if let Some(restarted) = tasks.get_mut(queued) {
                 restarted.pinned = pinned;
+                is_behind |= is_ordered_read;
             }
         }
         tasks.extend(staying);
@@ -457,25 +472,32 @@ pub fn fail_deferred(outcomes: &mut [Outcome]) {
 
 /// Separates the tasks of the next round from those that wait for an earlier one.
 fn part<H: Host>(mut tasks: Vec<Task>, host: &H, may_sequence: bool) -> (Vec<Task>, Vec<Task>) {
+    let later = tasks.split_off(order::leading(&tasks, host.can_join_round()));
+    let (mut going, mut staying) = part_by_key(tasks, host, may_sequence);
+    if let Some(first) = staying.first().filter(|first| first.is_ordered) {
+        let mut overtaking = going.split_off(going.partition_point(|task| task.number < first.number));
+        staying.append(&mut overtaking);
+    }
+    order::join(&mut going);
+    staying.extend(later);
+    (going, staying)
+}
+
+/// Separates the tasks that may share a round from those that wait for an earlier one on their keys, or for a signal's data.
+fn part_by_key<H: Host>(mut tasks: Vec<Task>, host: &H, may_sequence: bool) -> (Vec<Task>, Vec<Task>) {
     let first_data = tasks.iter().position(|task| !task.reads_only && !task.is_signal).unwrap_or(tasks.len());
     let has_late_signal = tasks[first_data..].iter().any(|task| task.is_signal);
-    let is_joined = has_late_signal && host.can_join_round();
-    let (mut going, staying) = if (is_joined || !has_late_signal) && go_together(&tasks) {
-        (tasks, Vec::new())
-    } else {
-        let mut sequences = (may_sequence && host.can_sequence(&[])).then(Sequences::default);
-        let mut waits = waiting(&tasks, host, is_joined, sequences.as_mut()).into_iter();
-        let sequenced: Vec<bool> =
-            sequences.map_or_else(Vec::new, |sequences| tasks.iter().map(|task| sequences.includes(task)).collect());
-        for ((task, is_sequenced), is_waiting) in tasks.iter_mut().zip(sequenced).zip(waits.as_slice()) {
-            task.is_sequenced = is_sequenced && !is_waiting;
-        }
-        tasks.into_iter().partition(|_| waits.next() == Some(false))
-    };
-    if is_joined && let Some(first) = going.iter_mut().find_map(|task| task.operations.first_mut()) {
-        first.local.joint.get_or_insert(NonZeroU32::MAX);
+    if !has_late_signal && go_together(&tasks) {
+        return (tasks, Vec::new());
     }
-    (going, staying)
+    let mut sequences = (may_sequence && host.can_sequence(&[])).then(Sequences::default);
+    let mut waits = waiting(&tasks, host, sequences.as_mut()).into_iter();
+    let sequenced: Vec<bool> =
+        sequences.map_or_else(Vec::new, |sequences| tasks.iter().map(|task| sequences.includes(task)).collect());
+    for ((task, is_sequenced), is_waiting) in tasks.iter_mut().zip(sequenced).zip(waits.as_slice()) {
+        task.is_sequenced = is_sequenced && !is_waiting;
+    }
+    tasks.into_iter().partition(|_| waits.next() == Some(false))
 }
 
 /// Whether the tasks can share a round whatever their keys are. That holds for blind writes followed by reads, for
@@ -490,13 +512,8 @@ fn go_together(tasks: &[Task]) -> bool {
         })
 }
 
-/// Which tasks wait for an earlier one. If the round `is_joined`, a signal may share it with the writes that it follows.
-fn waiting<'a, H: Host>(
-    tasks: &'a [Task],
-    host: &H,
-    is_joined: bool,
-    mut sequences: Option<&mut Sequences<'a>>,
-) -> Vec<bool> {
+/// Which tasks wait for an earlier one.
+fn waiting<'a, H: Host>(tasks: &'a [Task], host: &H, mut sequences: Option<&mut Sequences<'a>>) -> Vec<bool> {
     let mut data_keys = HashSet::<Place>::default();
     let (mut signal_keys, mut is_data_pending) = (HashSet::<Place>::default(), false);
     let mut locks: HashMap<Place, LockMode> = HashMap::with_capacity(tasks.len());
@@ -517,8 +534,8 @@ fn waiting<'a, H: Host>(
         let mut places = task.operations.iter().map(Place::of);
         if task.is_signal {
             signal_keys.extend(places);
-        } else if !task.reads_only && !is_data_pending && places.any(|place| !signal_keys.contains(&place)) {
-            is_data_pending = !is_joined || is_waiting || !task.then.answers();
+        } else if !task.reads_only && !is_data_pending {
+            is_data_pending = places.any(|place| !signal_keys.contains(&place));
         }
         if let Some(hold) = LockMode::by(task, is_waiting) {
             if task.declared.is_empty() {

@@ -149,7 +149,7 @@ pub(super) const COMMANDS: &[Command] = &[
             one_of("best-effort", &[token("auto", "AUTO"), token("yes", "YES"), token("no", "NO")])
                 .after("BEST-EFFORT")
                 .optional(),
-            one_of("first-homes", &[token("shared", "SHARED"), token("spread", "SPREAD")])
+            one_of("first-homes", &[token("auto", "AUTO"), token("shared", "SHARED"), token("spread", "SPREAD")])
                 .after("FIRST-HOMES")
                 .optional(),
             one_of("reads", &[token("quorum", "QUORUM"), token("leased", "LEASED")]).after("READS").optional(),

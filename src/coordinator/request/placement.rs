@@ -161,7 +161,8 @@ pub fn keeps_its_homes(view: &View, key: &StorageKey) -> bool {
     view.other.as_ref().is_none_or(|other| {
         let (partition, database) = (view.partition_of(key), key.database());
         other.policies[usize::from(database)] == view.policy(database)
-            && is_shared_in(other_list(view), &other.policies, database) == shares_first_homes(view, database)
+            && is_shared_in(&other.ring, other_list(view), &other.policies, database)
+                == shares_first_homes(view, database)
             && other_homes(view, partition, database) == Some(ordered_homes(view, partition, database))
     })
 }
@@ -195,7 +196,7 @@ fn homes_in<'a>(
     policies: &[Policy],
     (partition, database): (Partition, u8),
 ) -> &'a [u16] {
-    match is_shared_in(list, policies, database) && !is_broken(Mutation::FirstHomesStaySpread) {
+    match is_shared_in(ring, list, policies, database) && !is_broken(Mutation::FirstHomesStaySpread) {
         true => ring.shared_homes(partition, database),
         false => ring.homes(partition, policies[usize::from(database)].n.into()),
     }
@@ -205,13 +206,15 @@ fn homes_in<'a>(
 /// reads. The option takes effect only with three copies and without regions.
 #[inline]
 pub fn shares_first_homes(view: &View, database: u8) -> bool {
-    is_shared_in(&view.configuration.ring, &view.policies, database)
+    is_shared_in(&view.ring, &view.configuration.ring, &view.policies, database)
 }
 
 #[inline]
-fn is_shared_in(list: &MemberList, policies: &[Policy], database: u8) -> bool {
+fn is_shared_in(ring: &Ring, list: &MemberList, policies: &[Policy], database: u8) -> bool {
     let database = usize::from(database);
-    list.quorums[database].shares_first_homes && policies[database].n == 3 && list.regions.is_empty()
+    list.quorums[database].first_homes.are_shared_among(ring.width())
+        && policies[database].n == 3
+        && list.regions.is_empty()
 }
 
 /// The key's `n` home nodes in the ring that serves reads.
@@ -461,7 +464,7 @@ mod tests {
     #[test]
     fn shared_first_homes_reorder_the_home_nodes_of_one_database() {
         let mut list = View::five().configuration.ring.clone();
-        list.quorums[0].shares_first_homes = true;
+        list.quorums[0].first_homes = crate::domain::ring_config::FirstHomes::Shared;
         let shared = View::five().with_list(list.clone());
         let changing = View::five().changing_to(&shared, Phase::Transfer);
         let mut orders = std::collections::BTreeMap::new();

@@ -6,11 +6,11 @@
 //! the length of a tuple.
 //!
 //! The kind of a database takes the two highest bits of its N, so [`Quorums`] without one take no extra byte.
-//! Likewise, [`Quorums::shares_first_homes`] takes the highest bit of R, and [`Quorums::leases_reads`] that of W.
+//! Likewise, [`Quorums::first_homes`] takes the two highest bits of R, and [`Quorums::leases_reads`] the highest of W.
 
 use super::desired_state::{DesiredState, RequestedChange};
 use super::regions::DatabaseKind;
-use super::{MemberList, Quorums, RingPosition};
+use super::{FirstHomes, MemberList, Quorums, RingPosition};
 use serde::de::{Error, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
@@ -20,26 +20,25 @@ const REGIONS_FOLLOW: RequestedChange<u8> = RequestedChange { generation: 0, wan
 /// The kinds, in the order of their codes.
 const KINDS: [Option<DatabaseKind>; 4] =
     [None, Some(DatabaseKind::Regional), Some(DatabaseKind::Exact), Some(DatabaseKind::Local)];
+/// The choices of first homes, in the order of their codes. The last code is unused.
+const FIRST_HOMES: [FirstHomes; 4] = [FirstHomes::Spread, FirstHomes::Auto, FirstHomes::Shared, FirstHomes::Spread];
 const KIND_SHIFT: u8 = 6;
 const OPTION_SHIFT: u8 = 7;
 
 impl From<Quorums> for [u8; 3] {
-    fn from(Quorums { n, r, w, kind, shares_first_homes, leases_reads }: Quorums) -> [u8; 3] {
+    fn from(Quorums { n, r, w, kind, first_homes, leases_reads }: Quorums) -> [u8; 3] {
         let code = KINDS.iter().position(|known| *known == kind).unwrap_or_default() as u8;
-        [
-            (code << KIND_SHIFT) | n,
-            (u8::from(shares_first_homes) << OPTION_SHIFT) | r,
-            (u8::from(leases_reads) << OPTION_SHIFT) | w,
-        ]
+        let homes_code = FIRST_HOMES.iter().position(|known| *known == first_homes).unwrap_or_default() as u8;
+        [(code << KIND_SHIFT) | n, (homes_code << KIND_SHIFT) | r, (u8::from(leases_reads) << OPTION_SHIFT) | w]
     }
 }
 
 impl From<[u8; 3]> for Quorums {
     fn from([first, second, third]: [u8; 3]) -> Quorums {
         let (n, kind) = (first % (1 << KIND_SHIFT), KINDS[usize::from(first >> KIND_SHIFT)]);
-        let [(r, shares_first_homes), (w, leases_reads)] =
-            [second, third].map(|byte| (byte % (1 << OPTION_SHIFT), byte >> OPTION_SHIFT == 1));
-        Quorums { n, r, w, kind, shares_first_homes, leases_reads }
+        let (r, first_homes) = (second % (1 << KIND_SHIFT), FIRST_HOMES[usize::from(second >> KIND_SHIFT)]);
+        let (w, leases_reads) = (third % (1 << OPTION_SHIFT), third >> OPTION_SHIFT == 1);
+        Quorums { n, r, w, kind, first_homes, leases_reads }
     }
 }
 

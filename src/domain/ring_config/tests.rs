@@ -217,9 +217,11 @@ fn the_options_take_the_highest_bits_of_r_and_w() {
     let leased = Quorums { leases_reads: true, ..Quorums::new(3, 2, 2) };
     assert_eq!(postcard::to_allocvec(&leased).unwrap(), [3, 2, 130]);
     assert_eq!(postcard::from_bytes(&[3, 2, 130]), Ok(leased));
-    let shared = Quorums { shares_first_homes: true, ..Quorums::new(3, 2, 2) };
-    assert_eq!(postcard::to_allocvec(&shared).unwrap(), [3, 130, 2]);
-    assert_eq!(postcard::from_bytes(&[3, 130, 2]), Ok(shared));
+    for (first_homes, r) in [(FirstHomes::Shared, 130), (FirstHomes::Auto, 66)] {
+        let quorums = Quorums { first_homes, ..Quorums::new(3, 2, 2) };
+        assert_eq!(postcard::to_allocvec(&quorums).unwrap(), [3, r, 2]);
+        assert_eq!(postcard::from_bytes(&[3, r, 2]), Ok(quorums));
+    }
 }
 
 /// Regions of these sizes, in which database 0 is local.

@@ -23,7 +23,7 @@ use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::object::flush::FlushVectors;
 use crate::domain::policy::{Conflict, Policy};
 use crate::domain::ring_config::desired_state::{DesiredState, RequestedPosition};
-use crate::domain::ring_config::{Configuration, MemberList, Quorums, RingPosition};
+use crate::domain::ring_config::{Configuration, FirstHomes, MemberList, Quorums, RingPosition};
 use crate::dynamo::gossip::swaps::{Full, PROMISE_EVERY, Swaps};
 use crate::dynamo::message::control::{Announced, JoinRequest, Refusal, Summary};
 use serde::{Deserialize, Serialize};
@@ -72,6 +72,10 @@ pub struct ClusterState {
     /// Encoded separately.
     #[serde(skip)]
     pub is_founded_even: bool,
+    /// The first homes of each database in the ring that is derived from `members`. The founder chooses them. Encoded
+    /// separately.
+    #[serde(skip)]
+    pub founding_first_homes: [FirstHomes; DATABASES as usize],
     /// The last generation of each pruned entry, which keeps the epoch from falling. Encoded separately.
     #[serde(skip)]
     pub pruned: BTreeMap<NodeId, u64>,
@@ -138,6 +142,7 @@ impl ClusterState {
             configuration: None,
             desired_state: DesiredState::default(),
             is_founded_even: false,
+            founding_first_homes: Default::default(),
             pruned: BTreeMap::new(),
         }
     }
@@ -272,7 +277,10 @@ impl ClusterState {
         };
         let mut positions: Vec<RingPosition> = self.members.values().map(position).collect();
         positions.sort_unstable();
-        let quorums = std::array::from_fn(|index| Quorums::of(&self.own_policy(index as u8)));
+        let quorums = std::array::from_fn(|index| Quorums {
+            first_homes: self.founding_first_homes[index],
+            ..Quorums::of(&self.own_policy(index as u8))
+        });
         MemberList {
             positions,
             splits: Vec::new(),

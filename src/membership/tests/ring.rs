@@ -198,13 +198,14 @@ async fn a_change_blocked_by_an_unreachable_node_can_be_cancelled() {
 
 #[tokio::test]
 async fn first_homes_and_quorums_change_independently() {
+    use crate::domain::ring_config::FirstHomes;
     let nodes = three_with_data().await;
     let membership = &nodes[1].membership;
     let in_force = || membership.view().configuration.ring.quorums[7];
-    membership.set_first_homes(7, true).await.unwrap();
+    membership.set_first_homes(7, FirstHomes::Shared).await.unwrap();
     membership.set_policy(7, Policy { r: 1, w: 3, ..Policy::default() }).await.unwrap();
-    assert_eq!(in_force(), Quorums { shares_first_homes: true, ..Quorums::new(3, 1, 3) });
-    membership.set_first_homes(7, false).await.unwrap();
+    assert_eq!(in_force(), Quorums { first_homes: FirstHomes::Shared, ..Quorums::new(3, 1, 3) });
+    membership.set_first_homes(7, FirstHomes::Spread).await.unwrap();
     assert_eq!(in_force(), Quorums::new(3, 1, 3));
 }
 

@@ -1,7 +1,9 @@
 //! Finds the places in a batch at which a transaction ends or starts, and ends or starts it.
 //!
-//! Three kinds of work begin at such a boundary: an [isolated](super::isolation) part of the batch, one attempt of a
-//! [blocking] command, and a run of consecutive scripts. The scripts run at the boundary itself, and so does work that
+//! Four kinds of work begin at such a boundary: an [isolated](super::isolation) part of the batch, one attempt of a
+//! [blocking] command, a [pipeline](super::pipeline) of plain commands, and a run of consecutive scripts.
+//!
+//! The scripts run at the boundary itself, and so does work that
 //! is [forwarded](super::forwarding). Those commands then only collect the replies, and cannot be held back any more.
 //!
 //! # The order of keyspace events
@@ -32,7 +34,8 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
                 || self.may_forward_script(next)
                 || self.starts_transaction(next)
                 || self.block(next).is_some()
-                || self.starts_scripts(next))
+                || self.starts_scripts(next)
+                || self.starts_pipeline(next))
     }
 
     /// See [`Host::cross_boundary`].
@@ -58,12 +61,18 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         let first = self.order[next];
         if self.may_forward_script(next) {
             self.isolation.end = next + 1;
-            if self.delegate(next).await {
+            if self.delegate(next, |batch, first| batch.segment(first)).await {
                 return;
             }
         }
         if self.starts_scripts(next) {
             return self.run_scripts(next).await;
+        }
+        if self.starts_pipeline(next) {
+            if !self.delegate(next, Self::pipeline).await {
+                self.mixes_from = self.mixes_from.max(first + 1);
+            }
+            return;
         }
         if let Some((entry, block)) = self.block(next) {
             (self.attempt, self.isolation.end) = (Attempt::Running(first, block.line.clone()), next + 1);
@@ -79,7 +88,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         if !self.starts_transaction(next) || blocking::ending(self.session).is_some() {
             return;
         }
-        if self.may_delegate() && self.delegate(next).await {
+        if self.may_delegate() && self.delegate(next, |batch, first| batch.segment(first)).await {
             return;
         }
         if self.pending[first].is(flag::READONLY) && self.may_delegate() {
@@ -129,6 +138,13 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         if self.pending[exec].reply.is_some() {
             self.session.scope = before;
         }
+    }
+
+    fn starts_pipeline(&self, next: usize) -> bool {
+        self.may_start_pipeline(next)
+            && !self.is_script(next)
+            && !self.starts_transaction(next)
+            && self.block(next).is_none()
     }
 
     /// Whether a command needs a transaction of its own.

@@ -37,22 +37,25 @@ use tokio::time::Instant;
 impl<P: Presence + Sync> RequestBatch<'_, P> {
     /// Whether transactions may run outside the connection's session. A subscriber's own messages and the output
     /// of `MONITOR` have to stay in order with the replies.
-    pub(super) fn may_delegate(&self) -> bool {
-        !self.server.coordinator.is_single_node()
-            && !self.session.is_listening()
-            && !self.server.clients.is_watched()
-            && !self.server.is_loading()
+    pub(super) fn may_copy_session(&self) -> bool {
+        !self.session.is_listening() && !self.server.clients.is_watched() && !self.server.is_loading()
     }
 
-    /// Runs the segment that starts with a command. Returns false if this batch has to run the command itself.
-    pub(super) async fn delegate(&mut self, next: usize) -> bool {
+    /// Whether transactions may run on other nodes.
+    pub(super) fn may_delegate(&self) -> bool {
+        !self.server.coordinator.is_single_node() && self.may_copy_session()
+    }
+
+    /// Runs the segment that `find` makes of the requests from a command on. Returns false if this batch has to run the
+    /// command itself.
+    pub(super) async fn delegate(&mut self, next: usize, find: impl Fn(&mut Self, usize) -> Option<Segment>) -> bool {
         let (server, first) = (self.server, self.order[next]);
         let coordinator = &server.coordinator;
         self.session.scope.databases = coordinator.databases();
         let policy = coordinator.session_policy(self.session.stored(), (self.session.scope.r, self.session.scope.w));
         // Without overlapping quorums, a client sees its own writes only if they all run on its node.
         while policy.quorums_overlap()
-            && let Some(segment) = self.segment(first)
+            && let Some(segment) = find(self, first)
         {
             // Only this node can track the reads, and invalidate the client's own writes before their replies.
             let executor = match segment.is_portable() && self.session.tracking.is_none() {
@@ -87,6 +90,9 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             self.now_ms = coordinator.now_ms();
             match verdict {
                 Verdict::Declined => {
+                    if segment.shape == Shape::Mixed {
+                        self.mixes_from = segment.positions.end;
+                    }
                     self.keep_for_retry(&segment);
                     break;
                 }
@@ -142,7 +148,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
             }
             shape => (shape, None),
         };
-        let effects = match segment.totals.has_effects {
+        let effects = match segment.totals.writes > 0 {
             // A record shows only that the writes are on a majority.
             _ if policy.n < 3 || policy.w > policy.n / 2 + 1 => Effects::Unrecorded,
             true => Effects::Recorded(RequestKind::TaggedExecute),
@@ -182,7 +188,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         let mut ran = match verdict {
             Some(Verdict::Ran(ran)) => ran,
             Some(verdict) => return verdict,
-            _ if !segment.totals.has_effects => return Verdict::Declined,
+            _ if segment.totals.writes == 0 => return Verdict::Declined,
             _ => {
                 let failed = if matches!(shape, Shape::Pop { .. }) { Failure::Aborted } else { Failure::ForwardLost };
                 let replies = self.errors(segment, &failure::reply(failed.clone()), &failed);

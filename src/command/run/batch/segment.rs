@@ -1,7 +1,7 @@
 //! Finds the *segment* that starts at a boundary in a cluster: the consecutive requests that share one transaction.
 //!
 //! # Contract
-//! - A segment starts with a transaction. It includes the later transactions of the pipeline, the plain commands between
+//! - Unless it is a [pipeline](super::pipeline) of plain commands, a segment starts with a transaction. It includes the later transactions of the pipeline, the plain commands between
 //!   them, and the plain commands that directly follow them on the same keys.
 //! - All its requests are admitted, and depend only on their keys, so any node can run them. The exceptions stay on
 //!   the client's node: `CLIENT CACHING`, and an `EXEC` with a [pinned](is_pinned) command, which is a segment by itself.
@@ -42,10 +42,21 @@ pub struct Segment {
     /// The requests' declared and watched keys, and the [busy keys](crate::command::script::busy_keys) of its scripts.
     pub keys: SmallVec<[Token; 4]>,
     pub totals: Totals,
-    bytes_max: usize,
+    pub(super) bytes_max: usize,
 }
 
 impl Segment {
+    /// An empty segment that begins at a position.
+    pub(super) fn new(shape: Shape, first: usize) -> Segment {
+        Segment {
+            shape,
+            positions: first..first,
+            keys: SmallVec::new(),
+            totals: Totals::default(),
+            bytes_max: BYTES_MAX,
+        }
+    }
+
     /// Whether the segment can run on another node.
     pub fn is_portable(&self) -> bool {
         self.totals.bytes <= BYTES_MAX && !self.totals.is_pinned
@@ -61,8 +72,8 @@ impl Segment {
 pub struct Totals {
     pub scripts: usize,
     pub has_exec: bool,
-    /// Whether any of the requests may write or publish.
-    pub has_effects: bool,
+    /// How many of the requests may write or publish.
+    pub writes: usize,
     is_pinned: bool,
     bytes: usize,
     arguments: usize,
@@ -70,7 +81,7 @@ pub struct Totals {
 
 /// A command outside `MULTI`, or everything from a `MULTI` to its `EXEC`.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Unit {
+pub(super) enum Unit {
     Plain,
     /// `CLIENT CACHING`, which applies to the next unit and so cannot be the last.
     Caching,
@@ -82,13 +93,7 @@ enum Unit {
 impl<P> RequestBatch<'_, P> {
     /// The segment that starts at a position, or `None` if that request has to run by itself on this node.
     pub(super) fn segment(&self, first: usize) -> Option<Segment> {
-        let mut segment = Segment {
-            shape: Shape::Commands,
-            positions: first..first,
-            keys: SmallVec::new(),
-            totals: Totals::default(),
-            bytes_max: REPEATED_BYTES_MAX,
-        };
+        let mut segment = Segment { bytes_max: REPEATED_BYTES_MAX, ..Segment::new(Shape::Commands, first) };
         let leader = self.add_unit(&mut segment)?;
         segment.bytes_max = BYTES_MAX;
         segment.shape = match (leader, &self.session.waiter) {
@@ -130,7 +135,7 @@ impl<P> RequestBatch<'_, P> {
     }
 
     /// Extends a segment by one unit. After `None`, the segment may contain a part of that unit.
-    fn add_unit(&self, segment: &mut Segment) -> Option<Unit> {
+    pub(super) fn add_unit(&self, segment: &mut Segment) -> Option<Unit> {
         let (at, is_first) = (segment.positions.end, segment.positions.is_empty());
         let (entry, arguments) = (self.admitted(at)?, &self.requests[at].arguments[..]);
         segment.positions.end += 1;
@@ -184,7 +189,7 @@ impl<P> RequestBatch<'_, P> {
         totals.bytes += arguments.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum::<usize>();
         totals.arguments += arguments.len();
         totals.scripts += usize::from(command.runs_script());
-        totals.has_effects |= !command.is(flag::READONLY);
+        totals.writes += usize::from(!command.is(flag::READONLY));
         let is_refused =
             self.session.port_kind == PortKind::ClusterView && redirect::leaves_the_database(arguments).is_some();
         if command.runs_script() {
@@ -203,7 +208,7 @@ impl<P> RequestBatch<'_, P> {
 }
 
 /// Whether a command has the same effect on any node and in any connection.
-fn uses_only_keys(Entry { command, .. }: &Entry) -> bool {
+pub(super) fn uses_only_keys(Entry { command, .. }: &Entry) -> bool {
     command.runs_script()
         || (command.keys[0].is_some()
             && command.is(flag::WRITE | flag::READONLY)

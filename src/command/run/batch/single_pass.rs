@@ -2,7 +2,7 @@
 //!
 //! Each command's handler names its operations. A single node then runs them to completion, in order and in any mix, and
 //! commits their writes together. If some are between `MULTI` and `EXEC`, all of them share one transaction. A cluster
-//! sends them as one round, if their order allows that. If they are transactions that change nothing, or read several keys,
+//! sends them as one round, if their order allows that. If they are transactions that change nothing, or reads of several keys,
 //! it first tries to run them without locks.
 //!
 //! # Contract
@@ -15,7 +15,7 @@ use super::admit::{permission_refusal, upgrade_refusal};
 use super::count::Lookups;
 use super::pending_reply::{ClientReply, finish_error};
 use super::reply_memory::ReplyMemory;
-use super::{accesses, blocking, isolation, read_time, script_call};
+use super::{accesses, blocking, isolation, pipeline, read_time, script_call};
 use crate::command::cluster::redirect;
 use crate::command::connection::transaction::QUEUED;
 use crate::command::handlers::handler;
@@ -300,9 +300,16 @@ impl Pass<'_> {
         None
     }
 
+    /// Whether the requests read several keys, and have to see them as they were at one moment or in order.
     fn reads_several_keys(&self) -> bool {
-        let mut commands = self.entries.iter().map(|entry| entry.command).zip(self.requests);
-        commands.any(|(command, request)| command.is(flag::READONLY) && command.has_several_keys(&request.arguments))
+        let commands = || self.entries.iter().map(|entry| entry.command).zip(self.requests);
+        let reads = || commands().filter(|(command, _)| command.is(flag::READONLY));
+        reads().any(|(command, request)| command.has_several_keys(&request.arguments))
+            || (reads().count() > 1 && self.is_ordered())
+    }
+
+    fn is_ordered(&self) -> bool {
+        pipeline::is_ordered(&self.server.coordinator, self.session.port_kind, self.session.scope)
     }
 
     async fn run_commands(&mut self, is_single_node: bool) -> Option<Waits> {
@@ -316,6 +323,9 @@ impl Pass<'_> {
             && let Some(waits) = self.run_to_completion(&mut round, now_ms).await
         {
             return Some(waits);
+        }
+        if round.has_commands_on_several_keys() && self.is_ordered() {
+            return None;
         }
         if round.is_unordered() { Some(self.run_as_round(round, now_ms, is_single_node).await) } else { None }
     }
@@ -517,6 +527,10 @@ impl Pass<'_> {
 }
 
 impl Round {
+    fn has_commands_on_several_keys(&self) -> bool {
+        self.waiting.len() > 1 && self.operations.iter().any(|operation| operation.key != self.operations[0].key)
+    }
+
     /// Whether the commands may run at the same time, and each may start again without overtaking another.
     fn is_unordered(&self) -> bool {
         let is_blind = |operation: &Operation| matches!(operation.kind, OperationKind::Put(_));

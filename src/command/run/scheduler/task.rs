@@ -30,6 +30,8 @@ pub struct Task {
     pub access: Access,
     pub reads_only: bool,
     pub is_signal: bool,
+    /// Whether it keeps its place among the commands on other keys too.
+    pub is_ordered: bool,
     /// Whether it runs in a sequence in the current round.
     pub is_sequenced: bool,
     /// What the command read in a sequence before it had to wait for memory. A new read would see the later writes.

@@ -69,6 +69,7 @@ struct Fake {
     /// The joint number of each operation that has run, or 0.
     joints: Vec<u32>,
     is_single_node: bool,
+    is_ordered: bool,
     has_sequences: bool,
     closing: bool,
     /// How many blocked commands may continue.
@@ -148,6 +149,7 @@ impl Fake {
             answers,
             joints: Vec::new(),
             is_single_node: false,
+            is_ordered: false,
             has_sequences: false,
             closing: false,
             released: 0,
@@ -224,6 +226,10 @@ impl Host for Fake {
 
     fn is_signal(&self, number: usize) -> bool {
         matches!(self.orders[number], Order::Signal(..))
+    }
+
+    fn keeps_order(&self, _number: usize) -> bool {
+        self.is_ordered || self.is_single_node
     }
 
     fn can_join_round(&self) -> bool {
@@ -538,10 +544,22 @@ async fn a_signal_waits_only_for_earlier_writes_of_data() {
 }
 
 #[tokio::test]
-async fn on_a_single_node_a_signal_joins_the_last_round_of_its_data() {
+async fn on_a_single_node_writes_and_the_reads_after_them_take_effect_at_one_moment() {
     use Order::{Bump, Set, Signal};
-    assert_eq!(schedule(&[Set(1, 1), Signal(0, 1)], true).await, (vec![2], vec![u32::MAX, 0]));
+    assert_eq!(schedule(&[Set(1, 1), Signal(0, 1)], true).await, (vec![2], vec![u32::MAX; 2]));
     assert_eq!(schedule(&[Bump(vec![1]), Signal(0, 1)], true).await.0, [1, 2]);
+    assert_eq!(schedule(&[Set(1, 1), Order::Get(2), Set(3, 1)], true).await.0, [2, 1]);
+}
+
+#[tokio::test]
+async fn in_a_cluster_ordered_commands_share_a_round_only_as_reads_or_on_one_key() {
+    use Order::{Get, Set};
+    let orders = [Set(0, 1), Set(0, 2), Set(1, 1), Get(0), Get(1), Get(2), Set(3, 1)];
+    let mut fake = Fake { is_ordered: true, ..Fake::new(orders.to_vec()) };
+    assert_eq!(run(&mut fake).await, Ended::Done);
+    assert_eq!(fake.answers, one_by_one(&orders));
+    assert_eq!(*fake.rounds.lock(), [2, 1, 3, 1]);
+    assert_eq!(fake.joints, [0, 0, 0, u32::MAX, u32::MAX, u32::MAX, 0]);
 }
 
 #[tokio::test]
@@ -637,7 +655,7 @@ fn any_order() -> impl Strategy<Value = Order> {
 
 proptest! {
     #[test]
-    fn replies_match_sequential_execution(orders in proptest::collection::vec(any_order(), 0..30), races in 0u32..20, has_sequences in any::<bool>()) {
+    fn replies_match_sequential_execution(orders in proptest::collection::vec(any_order(), 0..30), races in 0u32..20, has_sequences: bool, is_ordered: bool, is_single_node: bool) {
         // A multi-key command may have written some keys before it races on another, so only single-key commands race
         // here.
         let several = |order: &Order| match order {
@@ -646,7 +664,7 @@ proptest! {
             _ => false,
         };
         let alone = !orders.iter().any(several);
-        let mut fake = Fake { has_sequences, ..Fake::new(orders.clone()) };
+        let mut fake = Fake { has_sequences: has_sequences && !is_single_node, is_ordered, is_single_node, ..Fake::new(orders.clone()) };
         fake.races_left = Mutex::new(if alone { races } else { 0 });
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         prop_assert_eq!(runtime.block_on(run(&mut fake)), Ended::Done);

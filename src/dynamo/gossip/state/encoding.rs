@@ -5,13 +5,15 @@
 //! ```text
 //! 0    format version: 1 if nothing was ever flushed, otherwise 2; 3 if any node announces details of its own; 4 once
 //!      databases were swapped; 5 once a membership change was made or requested while the cluster held data;
-//!      6 once a ring is spread evenly over zones, an entry was pruned, or regions were named
+//!      6 once a ring is spread evenly over zones, an entry was pruned, or regions were named; 7 if the cluster was
+//!      founded with first homes other than `spread`
 //! 1..  postcard of `ClusterState` without its flush vectors, swaps and announcements; maps in ascending key order
 //! ..   (format 2 and above) postcard of the flush vectors
 //! ..   (format 3 and above) postcard of a map: id → `Announced`, for the nodes that announce something
 //! ..   (format 4 and above) postcard of the `Swaps`
 //! ..   (format 5) postcard of the `Configuration`, then of the `DesiredState`
-//! ..   (format 6) postcard of the same pair as an option, then of `is_founded_even` and `pruned`
+//! ..   (format 6 and above) postcard of the same pair as an option, then of `is_founded_even` and `pruned`
+//! ..   (format 7) postcard of `founding_first_homes`
 //! ```
 //!
 //! # Invalid input
@@ -28,8 +30,8 @@ use super::{ClusterState, IDS_MAX, MEMBERS_MAX, MemberState};
 use crate::domain::causality::NodeId;
 use crate::domain::key::{DATABASES, Partitions};
 use crate::domain::object::flush::FlushVector;
-use crate::domain::ring_config::Configuration;
 use crate::domain::ring_config::desired_state::DesiredState;
+use crate::domain::ring_config::{Configuration, FirstHomes};
 use crate::dynamo::message::control::Announced;
 use std::collections::BTreeMap;
 
@@ -51,12 +53,15 @@ pub(super) const CONFIGURED_FORMAT: u8 = 5;
 /// Adds even rings, pruned entries and regions.
 pub(super) const EVEN_FORMAT: u8 = 6;
 
+/// Adds the first homes with which the cluster was founded.
+pub(super) const FIRST_HOMES_FORMAT: u8 = 7;
+
 /// Why a cluster state could not be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StateError {
     /// The format version is not supported.
     #[error(
-        "the cluster state has format {0:?}, but this release reads formats {FORMAT} to {EVEN_FORMAT}; nothing \
+        "the cluster state has format {0:?}, but this release reads formats {FORMAT} to {FIRST_HOMES_FORMAT}; nothing \
          changed; use the release that wrote it"
     )]
     Format(Option<u8>),
@@ -83,6 +88,7 @@ impl ClusterState {
         let all = self.members.iter().map(|(id, member)| (*id, &member.announced));
         let announced: BTreeMap<NodeId, &Announced> = all.filter(|(_, own)| **own != Announced::default()).collect();
         let format = match (announced.is_empty(), self.flushes.is_empty(), self.swaps.is_empty()) {
+            _ if self.founding_first_homes.iter().any(|choice| *choice != FirstHomes::Spread) => FIRST_HOMES_FORMAT,
             _ if self.needs_even_format() => EVEN_FORMAT,
             _ if self.configuration.is_some() => CONFIGURED_FORMAT,
             (_, _, false) => SWAPPED_FORMAT,
@@ -103,17 +109,20 @@ impl ClusterState {
             bytes.extend(postcard::to_allocvec(&self.swaps).unwrap_or_default());
         }
         let voted = self.configuration.as_ref().map(|configuration| (configuration, &self.desired_state));
-        if format == EVEN_FORMAT {
+        if format >= EVEN_FORMAT {
             bytes.extend(postcard::to_allocvec(&(voted, self.is_founded_even, &self.pruned)).unwrap_or_default());
         } else if let Some(voted) = voted {
             bytes.extend(postcard::to_allocvec(&voted).unwrap_or_default());
+        }
+        if format >= FIRST_HOMES_FORMAT {
+            bytes.extend(postcard::to_allocvec(&self.founding_first_homes).unwrap_or_default());
         }
         bytes
     }
 
     /// Reads what [`ClusterState::encode`] wrote.
     pub fn decode(bytes: &[u8]) -> Result<ClusterState, StateError> {
-        let Some((format @ &(FORMAT..=EVEN_FORMAT), body)) = bytes.split_first() else {
+        let Some((format @ &(FORMAT..=FIRST_HOMES_FORMAT), body)) = bytes.split_first() else {
             return Err(StateError::Format(bytes.first().copied()));
         };
         let (mut state, mut rest): (ClusterState, _) =
@@ -130,13 +139,16 @@ impl ClusterState {
             (state.swaps, rest) = postcard::take_from_bytes(rest).map_err(|_| StateError::Damaged)?;
         }
         let mut voted: Option<(Configuration, DesiredState)> = None;
-        if *format == EVEN_FORMAT {
+        if *format >= EVEN_FORMAT {
             ((voted, state.is_founded_even, state.pruned), rest) =
                 postcard::take_from_bytes(rest).map_err(|_| StateError::Damaged)?;
         } else if *format == CONFIGURED_FORMAT {
             let pair;
             (pair, rest) = postcard::take_from_bytes(rest).map_err(|_| StateError::Damaged)?;
             voted = Some(pair);
+        }
+        if *format >= FIRST_HOMES_FORMAT {
+            (state.founding_first_homes, rest) = postcard::take_from_bytes(rest).map_err(|_| StateError::Damaged)?;
         }
         if let Some((configuration, desired_state)) = voted {
             (state.configuration, state.desired_state) = (Some(configuration), desired_state);
