@@ -85,7 +85,7 @@ struct Test {
 
 impl Test {
     fn start(nodes: usize, quorums: &[(&str, &str)]) -> Test {
-        let mut cluster = Cluster::prepared_linked(nodes, quorums);
+        let mut cluster = Cluster::prepared_linked(nodes, &crate::harness::cluster::spread(quorums));
         skew_clocks(&mut cluster);
         cluster.start_and_settle();
         let policy = cluster.connect(0).done("DYN.DATABASE 0");

@@ -1,6 +1,6 @@
 //! N, R and W mean what the paper says (§4.5, §4.6), with any number of nodes up, strict or sloppy.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::resp::Value;
 use crate::harness::wait;
 use std::time::{Duration, Instant};
@@ -146,7 +146,7 @@ fn tried(
 /// reports neither success nor that nothing was changed.
 #[test]
 fn a_write_in_doubt_says_so() {
-    let cluster = Cluster::start(3, &[("request-timeout-ms", "1200"), ("sloppy", "no")]);
+    let cluster = Cluster::start(3, &spread(&[("request-timeout-ms", "1200"), ("sloppy", "no")]));
     let homes = cluster.homes(0, 0, "k");
     let mut connection = cluster.connect(homes[0]);
     connection.done("DYN.QUORUM W 3");
@@ -181,7 +181,7 @@ fn a_read_without_a_quorum_reports_that_nothing_changed() {
 /// A slow replica does not slow a quorum that can be met without it.
 #[test]
 fn a_frozen_node_does_not_delay_a_quorum_of_the_others() {
-    let cluster = Cluster::start(3, &[("request-timeout-ms", TIMEOUT_MS)]);
+    let cluster = Cluster::start(3, &spread(&[("request-timeout-ms", TIMEOUT_MS)]));
     let mut connection = cluster.connect(0);
     connection.done("SET k v");
     // A write that has been sent to a frozen first home stays in doubt.

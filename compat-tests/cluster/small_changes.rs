@@ -1,6 +1,6 @@
 //! A small change to a large value sends and logs few bytes, and survives a crash.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::disk::written_bytes;
 use crate::harness::random::Random;
 use crate::harness::resp::{Connection, Value};
@@ -131,7 +131,7 @@ fn a_transaction_sends_only_its_changes() {
 
 #[test]
 fn a_replica_that_missed_a_change_gets_the_whole_value() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &spread(&[]));
     let key = cluster.key_where("key", |homes| homes[0] == 0);
     let (mut connection, mut expected) = (cluster.connect(0), "0123456789".repeat(10_000));
     connection.done(&format!("SET {key} {expected}"));
@@ -152,7 +152,7 @@ fn a_replica_that_missed_a_change_gets_the_whole_value() {
 
 #[test]
 fn an_item_of_a_large_filter_sends_and_logs_only_its_bits() {
-    let cluster = Cluster::start_linked(3, &[], 0);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 0);
     let (mut connection, mut random) = (cluster.connect(cluster.homes(0, 0, "f")[0]), Random::new(1));
     connection.done("BF.RESERVE f 0.01 10000000");
     connection.done("DYN.QUORUM W 3");
@@ -166,7 +166,7 @@ fn an_item_of_a_large_filter_sends_and_logs_only_its_bits() {
 
 #[test]
 fn patched_documents_and_filters_survive_missed_changes_and_crashes() {
-    let mut cluster = Cluster::start(3, &[]);
+    let mut cluster = Cluster::start(3, &spread(&[]));
     let (homes, mut random) = (cluster.homes(0, 0, "{k}"), Random::new(1));
     let mut connection = cluster.connect(homes[0]);
     run(&mut connection, r#"JSON.SET {k}document . [0,"$50000",0,0]"#, 0, &mut random);

@@ -1,6 +1,6 @@
 //! When a key's first home node stops responding, the next home node takes over its writes.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::permits::alone;
 use crate::harness::resp::Value;
 use crate::harness::wait;
@@ -16,7 +16,7 @@ const PATIENCE: Duration = Duration::from_millis(500);
 #[test]
 fn later_writes_are_served_while_the_first_home_is_stopped() {
     let _alone = alone();
-    let cluster = Cluster::start(3, SETTINGS);
+    let cluster = Cluster::start(3, &spread(SETTINGS));
     let homes = cluster.homes(0, 0, "{key}counter");
     assert_eq!(cluster.homes(0, 0, "{key}string"), homes);
     cluster.nodes[homes[0]].freeze();

@@ -1,6 +1,6 @@
 //! Tests that a collection moves between nodes without being held in memory, and that `DYN.DUMP` reads it in pieces.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::resp::Connection;
 use crate::harness::{info, wait};
 use std::ops::Range;
@@ -36,7 +36,7 @@ fn wait_until_it_has(cluster: &Cluster, at: usize, fields: usize) {
 #[test]
 fn a_collection_that_exceeds_the_request_limit_is_repaired_and_rebuilt_within_the_memory_limit() {
     const FIELDS: usize = 8000;
-    let mut cluster = Cluster::start(3, &[("maxmemory", "256mb")]);
+    let mut cluster = Cluster::start(3, &spread(&[("maxmemory", "256mb")]));
     let [first, second, third] = cluster.homes(0, 0, "h")[..] else { panic!("three homes") };
     let assert_within_limit = |cluster: &Cluster| {
         cluster.nodes.iter().for_each(|node| assert!(node.peak_kib() < 256 << 10, "{} KiB", node.peak_kib()));

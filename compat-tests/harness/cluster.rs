@@ -15,6 +15,11 @@ pub const VIEW_SECONDS: u64 = 30;
 /// How long a ring change may take.
 pub const CHANGE_SECONDS: u64 = 60;
 
+/// Adds the setting with which each of three nodes is the first home of the keys whose [home nodes](Cluster::homes) it leads.
+pub fn spread<'a>(settings: &[(&'a str, &'a str)]) -> Vec<(&'a str, &'a str)> {
+    [settings, &[("first-homes", "spread")]].concat()
+}
+
 /// A cluster, whose nodes are numbered from 0. Dropping it kills the nodes, and then removes their network and
 /// directories.
 #[derive(Debug)]

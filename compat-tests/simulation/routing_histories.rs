@@ -267,7 +267,7 @@ fn first_homes_are_shared_and_spread_again_under_load() -> Result<(), String> {
         clients.join_all().await;
         Ok(())
     });
-    for value in ["shared", "spread", "shared"] {
+    for value in ["shared", "spread", "shared", "auto"] {
         are_busy.set(true);
         run.pass(200)?;
         run.set_option("0", "FIRST-HOMES", value)?;
@@ -284,7 +284,7 @@ fn first_homes_are_shared_and_spread_again_under_load() -> Result<(), String> {
             return Err(format!("FIRST-HOMES {value} gave these first homes: {first_homes:?}"));
         }
         let policy = run.ask(2, &["DYN.DATABASE", "0"])?.to_string();
-        assert_eq!(policy.contains("first-homes"), value == "shared", "{policy}");
+        assert_eq!(policy.contains("first-homes"), value != "auto", "{policy}");
     }
     Ok(())
 }

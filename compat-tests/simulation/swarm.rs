@@ -109,7 +109,7 @@ fn run_seed(judge: &mut Judge, scenario: &Scenario, mutation: Option<Mutation>) 
         Ok(record) => record,
         Err(why) => return Verdict { findings: vec![why], ..Verdict::default() },
     };
-    let (all, (report, exceptions)) = (pairs.len(), judge.check(pairs));
+    let (all, (report, exceptions)) = (pairs.len(), judge.check(pairs, scenario.setup.kind == "exact"));
     exceptions.iter().for_each(|exception| *counts.entry(exception.name()).or_default() += 1);
     let report = Report { failures, ..report };
     let totals = [

@@ -299,8 +299,11 @@ fn copies_whose_hints_are_damaged_still_reach_their_home_node() {
     let mut cluster = Cluster::start(4, &SETTINGS);
     cluster.nodes[3].sigterm();
     (0..3).for_each(|node| cluster.wait_until_reachable(node, &[0, 1, 2]));
-    let writes = (0..600).map(|number| format!("SET k{number} {}", string(number).repeat(10)));
-    assert!(!pipeline(&mut cluster.connect(0), writes).iter().any(Value::is_error));
+    // A pipeline would run as a transaction, which leaves no hints.
+    let mut connection = cluster.connect(0);
+    for number in 0..600 {
+        connection.done(&format!("SET k{number} {}", string(number).repeat(10)));
+    }
     let hints = cluster.nodes[2].dir.join("objects/keyspaces/1/tables");
     wait::until("hints are flushed", 10, || files(&hints).first().is_some_and(|table| size(table) > 0));
     let taken = info::number(&cluster, 2, "hints_pending");

@@ -1,7 +1,7 @@
 //! Tests that large values stay within their memory budget. Requests that exceed the budget wait, and no process grows
 //! without bound or runs out of memory.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::info::number as info;
 use crate::harness::permits::alone;
 use crate::harness::resp::{Connection, Value};
@@ -139,7 +139,7 @@ fn assert_all_found(reply: &Value) {
 /// A connection remembers its unconfirmed writes for WAIT. They must not keep the memory that a later read reserved.
 #[test]
 fn an_idle_client_with_an_unconfirmed_write_holds_no_memory() {
-    let cluster = Cluster::start(3, SETTINGS);
+    let cluster = Cluster::start(3, &spread(SETTINGS));
     let read = overdrawing_read(&mut cluster.connect(0));
     let mut idle = cluster.connect(0);
     idle.done("DYN.QUORUM R 1");

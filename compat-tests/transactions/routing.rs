@@ -152,3 +152,26 @@ fn spread_transactions_are_counted_and_the_join_that_causes_them_is_warned_of() 
     assert_eq!(spread_by(&format!("MULTI; INCR @a; GET {elsewhere}; EXEC")), 0);
     assert_eq!(spread_by(&format!("MULTI; INCR @a; INCR {elsewhere}; EXEC")), 1);
 }
+
+#[test]
+fn by_default_one_of_three_nodes_runs_all_writes_and_a_fourth_spreads_them() {
+    let receivers = |cluster: &Cluster| {
+        let received = || (0..cluster.nodes.len()).map(|node| info::number(cluster, node, "forwarded_in"));
+        let before = Vec::from_iter(received());
+        for mut connection in (0..2).map(|node| cluster.connect(node)) {
+            (0..100).for_each(|key| drop(connection.done(&format!("SET k{key} v"))));
+        }
+        // A node that is slow for a moment loses a few writes to another.
+        received().zip(before).filter(|(now, before)| now - before >= 10).count()
+    };
+    let mut cluster = Cluster::start(3, &[("first-home-timeout-ms", "5000")]);
+    assert_eq!(receivers(&cluster), 1);
+    let seeds = cluster.nodes[0].bus.to_string();
+    cluster.add(&seeds, &[("first-home-timeout-ms", "5000")]);
+    cluster.start_and_settle();
+    assert_eq!(receivers(&cluster), 4);
+    drop(cluster);
+    let configured = Cluster::start(3, &[("first-homes", "spread")]);
+    assert_eq!(configured.connect(2).done("DYN.DATABASE 0").field("first-homes").text(), "spread");
+    assert_eq!(receivers(&configured), 3);
+}

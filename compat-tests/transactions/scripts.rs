@@ -1,7 +1,7 @@
 //! Lua scripts as clients see them. Redis's own suite checks the language and its libraries (`compat-tests/suites`).
 
 use super::isolation::fill;
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::resp::{Connection, Value, request};
 use crate::harness::{info, wait};
 use std::thread::scope;
@@ -208,7 +208,7 @@ fn a_long_script_holds_only_its_keys_and_is_killed_through_any_node() {
 
 #[test]
 fn a_killed_script_stays_killed_when_another_node_takes_over() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &spread(&[]));
     let key = cluster.key_where("held", |homes| homes[0] == 2);
     let (mut slow, mut other, mut executor) = (cluster.connect(0), cluster.connect(1), cluster.connect(2));
     let library = "#!lua name=slow\nredis.register_function('spin', function() while true do end end)";

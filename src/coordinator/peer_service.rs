@@ -206,8 +206,12 @@ fn data(node: Arc<Coordinator>, from: NodeId, frame: &Bytes, answer: Responder) 
         decline(kind, &body, answer);
         return Ok(());
     }
-    if writes || matches!(kind, Kind::Transaction | Kind::TransactionWithPops) {
+    let may_write = writes || matches!(kind, Kind::Transaction | Kind::TransactionWithPops);
+    if may_write {
         node.write_gate.note_writer(from.tag());
+    }
+    if may_write || matches!(kind, Kind::Execute | Kind::ReadOnly | Kind::SharedRead | Kind::Replicate) {
+        node.replica.throttle.observe_peer();
     }
     match kind {
         Kind::Offers => serve_offers(&node, from.tag(), read_requests(&body)?, offers, answer),

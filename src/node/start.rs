@@ -121,6 +121,7 @@ impl Node {
         let peer_service = Arc::new(PeerService::default());
         let mut tasks = replica_tasks(&replica, &data_dir);
 
+        let reachable_ms = replica.clock.now_ms();
         peers.witness.is_checking_itself.store(true, Ordering::Relaxed);
         for socket in nodes {
             tasks.push(spawn(listener::serve(socket, peers.clone(), peer_service.clone())));
@@ -232,6 +233,8 @@ impl Node {
             }));
         }
         tasks.extend(repairs(&membership, &replica, &data_dir, stability.clone(), exchange_interval));
+        // The other nodes have left the events of its keys to this one ever since they could reach it.
+        replica.expired.look_back(reachable_ms);
         tasks.extend(serving_tasks(&server, users, stability, &data_dir));
         let sentinel = sentinel_addresses.map(|addresses| {
             spawn_supervised("the Sentinel port", server.clone(), move |server| {

@@ -8,8 +8,8 @@
 //!   whole step of anti-entropy, which takes up to two seconds at the lowest rate.
 //! - Handoff, anti-entropy, rebuilding and garbage collection share one [`RepairThrottle`] per node. Client requests
 //!   never wait for it.
-//! - Work is charged for its bytes or its time. While this node is busy with clients, time is limited to a quarter of a
-//!   core.
+//! - Work is charged for its bytes or its time. While this node is busy with its own clients or those of other nodes,
+//!   time is limited to a quarter of a core.
 //! - An operator can also pause or rate-limit each [`Task`]; see [`steering`].
 //! - [`RepairThrottle::observe`] costs one addition. [`RepairThrottle::run`] adjusts the rate once a second; if it is
 //!   not running, the maximum rate applies.
@@ -50,6 +50,8 @@ pub struct RepairThrottle {
     limit: Mutex<RateLimit>,
     /// The histogram of request latencies in the current second.
     latencies: Striped<[AtomicU32; BUCKETS]>,
+    /// The requests that other nodes have sent for their clients in the current second.
+    peer_requests: Striped<AtomicU64>,
     /// Callers hold this lock while they wait, so they are served in arrival order.
     turn: tokio::sync::Mutex<()>,
     waiting: AtomicU64,
@@ -79,6 +81,7 @@ impl Default for RepairThrottle {
             began: Instant::now(),
             limit: Mutex::new(RateLimit::new(SETTINGS, 0)),
             latencies: Striped::of(|| [const { AtomicU32::new(0) }; BUCKETS]),
+            peer_requests: Striped::default(),
             turn: tokio::sync::Mutex::new(()),
             waiting: AtomicU64::new(0),
             bytes: AtomicU64::new(0),
@@ -99,6 +102,11 @@ impl RepairThrottle {
     pub fn observe(&self, latency: Duration) {
         let us = u64::try_from(latency.as_micros()).unwrap_or(u64::MAX);
         self.latencies.local()[Latencies::bucket(us)].fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Records a request that another node has sent for its clients.
+    pub fn observe_peer(&self) {
+        self.peer_requests.local().fetch_add(1, Ordering::Relaxed);
     }
 
     fn of(&self, task: Task) -> &Steering {
@@ -206,7 +214,9 @@ impl RepairThrottle {
             for (bucket, count) in self.latencies.iter().flat_map(|counts| counts.iter().enumerate()) {
                 latencies.add(bucket, count.swap(0, Ordering::Relaxed));
             }
-            self.limit.lock().second(latencies, self.now_ms());
+            let mut limit = self.limit.lock();
+            limit.second(latencies, self.now_ms());
+            limit.add_peer_requests(self.peer_requests.iter().map(|count| count.swap(0, Ordering::Relaxed)).sum());
         }
     }
 

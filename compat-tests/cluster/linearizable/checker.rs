@@ -38,6 +38,8 @@ pub struct Checker {
     positions_max: usize,
     /// The state before the first operation. By default, both keys are absent.
     pub start: State,
+    /// Whether a pipeline must keep its order across the two keys.
+    pub orders_pipelines: bool,
     operations: Vec<Operation>,
     /// The model's results, so that checking the history again costs little.
     steps: HashMap<(Id, State), Result<State, String>>,
@@ -46,7 +48,8 @@ pub struct Checker {
 impl Checker {
     pub fn new(keys: [String; 2], value_bytes: usize) -> Checker {
         let positions_max = POSITIONS_MAX.min(COPIED_BYTES_MAX / value_bytes.max(1));
-        Checker { keys, positions_max, start: State::default(), operations: Vec::new(), steps: HashMap::new() }
+        let (start, operations, steps) = Default::default();
+        Checker { keys, positions_max, start, orders_pipelines: false, operations, steps }
     }
 
     pub fn record(&mut self, operations: Vec<Operation>) {
@@ -130,7 +133,9 @@ impl Checker {
         });
         let early = position.pending.partition_point(|id| self.operations[*id].sent <= one.max(other));
         let early = &position.pending[..early];
-        let is_ready = |id: &Id| !self.answered(early).any(|first| first.precedes(&self.operations[*id], &self.keys));
+        let precedes =
+            |first: &Operation, id: Id| first.precedes(&self.operations[id], &self.keys, self.orders_pipelines);
+        let is_ready = |id: &Id| !self.answered(early).any(|first| precedes(first, *id));
         let mut ready: Vec<Id> = early.iter().copied().filter(is_ready).collect();
         ready.sort_by_key(|id| self.operations[*id].returned);
         ready

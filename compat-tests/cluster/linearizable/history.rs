@@ -157,9 +157,9 @@ impl Operation {
 
     /// Whether this operation must take effect before another one.
     ///
-    /// Writes and transactions are ordered by real time, and a pipeline is ordered per key. A plain read is ordered
+    /// Writes and transactions are ordered by real time, and a pipeline at least per key. A plain read is ordered
     /// against the writes and reads of its own keys, so it never returns something older than an earlier read did.
-    pub fn precedes(&self, other: &Operation, keys: &[String]) -> bool {
+    pub fn precedes(&self, other: &Operation, keys: &[String], orders_pipelines: bool) -> bool {
         if self.replies.is_none() {
             return false;
         }
@@ -167,7 +167,7 @@ impl Operation {
         let is_earlier = self.returned < other.sent;
         let is_earlier_in_sequence = self.sequence == other.sequence && self.index < other.index;
         match (self.action.is_read(), other.action.is_read()) {
-            _ if self.action.form == Form::Watch && is_earlier_in_sequence => true,
+            _ if (orders_pipelines || self.action.form == Form::Watch) && is_earlier_in_sequence => true,
             (true, true) => shares_key && is_earlier,
             (false, false) if is_earlier => true,
             _ => shares_key && (is_earlier || is_earlier_in_sequence),

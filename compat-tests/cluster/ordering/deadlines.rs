@@ -2,7 +2,7 @@
 
 use super::failures::{heal, partition};
 use super::others;
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::regions::World;
 use crate::harness::resp::Connection;
 use crate::harness::table::{check, fits};
@@ -126,7 +126,7 @@ fn a_script_does_not_renew_an_undeclared_key_that_expired_before_it_was_locked()
 
 #[test]
 fn a_read_that_spans_the_deadline_does_not_miss_a_renewed_session() {
-    let cluster = Cluster::start_linked(3, &[], 0);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 0);
     let homes = cluster.homes(0, 0, "k");
     let deadline_ms = create(&mut cluster.connect(homes[0]), &["read"], 2000);
     sleep_until(deadline_ms - 400);
@@ -150,7 +150,11 @@ fn a_read_that_spans_the_deadline_does_not_miss_a_renewed_session() {
 fn a_read_that_is_pipelined_with_a_write_does_not_miss_a_renewed_session() {
     let cluster = Cluster::start_linked(
         3,
-        &[("first-home-timeout-ms", "5000"), ("request-timeout-ms", "5000"), ("suspicion-timeout-ms", "60000")],
+        &spread(&[
+            ("first-home-timeout-ms", "5000"),
+            ("request-timeout-ms", "5000"),
+            ("suspicion-timeout-ms", "60000"),
+        ]),
         0,
     );
     let homes = cluster.homes(0, 0, "k");
@@ -199,7 +203,7 @@ fn an_extension_in_another_region_outlives_the_expiry_but_not_a_deletion() {
 
 #[test]
 fn a_deletion_at_a_node_with_a_fast_clock_ends_the_session_everywhere() {
-    let mut cluster = Cluster::prepared(3, &[("max-clock-drift-ms", "60000")], None);
+    let mut cluster = Cluster::prepared(3, &spread(&[("max-clock-drift-ms", "60000")]), None);
     cluster.nodes.iter_mut().for_each(|node| node.set_clock(0));
     cluster.start_and_settle();
     let homes = cluster.homes(0, 0, "k");

@@ -1,6 +1,6 @@
 //! A node with a full disk cannot catch up with the other home nodes, which alone must not make any read fail.
 
-use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::cluster::{Cluster, VIEW_SECONDS, spread};
 use crate::harness::table::{Row, check};
 use crate::harness::wait;
 
@@ -53,7 +53,7 @@ fn every_node_reads_a_large_hash_whose_first_home_node_is_full_and_behind() {
 
 #[test]
 fn no_write_stays_at_the_only_home_node_that_has_room() {
-    let cluster = Cluster::start(3, &[]);
+    let cluster = Cluster::start(3, &spread(&[]));
     let key = cluster.key_where("k", |homes| homes[0] == 0);
     let mut client = cluster.connect(0);
     client.done(&format!("MSET {key} old {{{key}}}spare old"));

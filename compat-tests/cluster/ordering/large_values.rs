@@ -1,6 +1,6 @@
 //! A majority decides the writes of large values, just as it does those of small ones.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::resp::Connection;
 use std::thread::sleep;
 use std::time::Duration;
@@ -8,7 +8,7 @@ use std::time::Duration;
 /// The first edits are spread over four round trips, so that the cut interrupts one at every stage.
 #[test]
 fn edits_of_large_values_run_once_when_their_first_home_is_cut_off() {
-    let cluster = Cluster::start_linked(3, &[], 40);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 40);
     let (homes, text) = (cluster.homes(0, 0, "k"), "x".repeat(125_000));
     let (mut reader, document) = (cluster.connect(homes[1]), format!("[\"{text}\"]"));
     for round in 0..4 {

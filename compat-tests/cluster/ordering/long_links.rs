@@ -1,7 +1,7 @@
 //! A distant node is not mistaken for a failed one, so a key never has two first home nodes.
 
 use super::{INCREMENT, assert_counted_once, race};
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::{info, wait};
 
 /// Sets the round-trip time between two groups of nodes, and waits until both have measured most of it. Until then, a
@@ -20,7 +20,7 @@ fn lengthen(cluster: &Cluster, these: &[usize], those: &[usize], round_trip_ms: 
 
 #[test]
 fn a_node_250_ms_away_does_not_take_over() {
-    let cluster = Cluster::start_linked(3, &[], 1);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 1);
     lengthen(&cluster, &[0, 1], &[2], 250);
     let key = cluster.key_where("counter", |homes| homes[0] == 0);
     let distant = cluster.key_where("pace", |homes| homes[0] == 2);

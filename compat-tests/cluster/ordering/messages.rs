@@ -1,7 +1,7 @@
 //! Messages and keyspace events follow the order of their key's writes, and scripts count their receivers.
 
 use super::race;
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::feed::{Feed, Findings, drain};
 use crate::harness::resp::Connection;
 use crate::harness::wait;
@@ -123,7 +123,7 @@ fn scripts_and_transactions_count_the_subscribers_of_all_nodes() {
 
 #[test]
 fn a_forwarded_script_does_not_overtake_its_connections_message() {
-    let cluster = Cluster::start_linked(3, &SETTINGS, 0);
+    let cluster = Cluster::start_linked(3, &spread(&SETTINGS), 0);
     let key = cluster.key_where("room", |homes| homes[0] == 1);
     let (mut connection, mut subscriber) = (cluster.connect(0), subscribe(&cluster, 2, "PSUBSCRIBE room*"));
     cluster.links().set_round_trip(&[0], &[2], 200);
@@ -135,7 +135,7 @@ fn a_forwarded_script_does_not_overtake_its_connections_message() {
 /// The executor reaches one subscriber, but neither the other one nor the client's node.
 #[test]
 fn a_message_arrives_once_if_its_executor_dies_while_publishing() {
-    let mut cluster = Cluster::start_linked(3, &SETTINGS, 0);
+    let mut cluster = Cluster::start_linked(3, &spread(&SETTINGS), 0);
     let key = cluster.key_where("room", |homes| homes[0] == 1);
     let mut connection = cluster.connect(0);
     connection.done(&format!("SET {key} old"));

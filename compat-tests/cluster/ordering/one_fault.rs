@@ -5,7 +5,7 @@
 
 use super::failures::heal;
 use super::{others, race};
-use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::cluster::{Cluster, VIEW_SECONDS, spread};
 use crate::harness::resp::Value;
 use crate::harness::table::check;
 use crate::harness::wait;
@@ -21,7 +21,7 @@ fn insist(cluster: &Cluster, node: usize, line: &str) -> Value {
 
 #[test]
 fn both_ends_of_a_broken_link_keep_one_order_of_edits() {
-    let cluster = Cluster::start_linked(3, &[], 2);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 2);
     let homes = cluster.homes(0, 0, "k");
     cluster.connect(homes[2]).done("SET k x");
     cluster.links().cut(&homes[..1], &homes[1..2]);
@@ -37,7 +37,7 @@ fn both_ends_of_a_broken_link_keep_one_order_of_edits() {
 
 #[test]
 fn a_request_that_waited_in_a_paused_node_does_not_replace_a_later_write() {
-    let cluster = Cluster::start_linked(3, &[], 2);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 2);
     let homes = cluster.homes(0, 0, "k");
     let (paused, other) = (&cluster.nodes[homes[0]], homes[1]);
     let writes = ["SET {k}plain #", "GETSET {k}computed #", "MSET {k}one # {k}two #"];
@@ -93,7 +93,7 @@ fn a_restarted_node_that_reaches_only_a_fallback_node_does_not_use_its_old_copie
 
 #[test]
 fn a_node_that_cannot_call_its_peers_gives_up_its_keys_and_locks() {
-    let cluster = Cluster::start_linked(3, &[], 10);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 10);
     let homes = cluster.homes(0, 0, "k");
     let replies = race(&cluster, &homes[1..].repeat(2), 30, |connection, client, step| {
         if (client, step) == (0, 5) {
@@ -111,7 +111,7 @@ fn a_node_that_cannot_call_its_peers_gives_up_its_keys_and_locks() {
 
 #[test]
 fn a_node_that_cannot_be_called_does_not_block_the_transactions_on_its_keys() {
-    let cluster = Cluster::start_linked(3, &[], 2);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 2);
     let homes = cluster.homes(0, 0, "k");
     let [mut faulty, mut healthy] = [0, 1].map(|rank| cluster.connect(homes[rank]));
     healthy.done("INCR {k}other");
@@ -133,7 +133,8 @@ fn a_node_that_cannot_be_called_does_not_block_the_transactions_on_its_keys() {
 #[test]
 fn a_narrow_link_does_not_pace_a_quorum_of_the_other_nodes() {
     // Timeouts would end the waiting too, by making the node count as down.
-    let cluster = Cluster::start_linked(3, &[("request-timeout-ms", "60000"), ("suspicion-timeout-ms", "60000")], 0);
+    let cluster =
+        Cluster::start_linked(3, &spread(&[("request-timeout-ms", "60000"), ("suspicion-timeout-ms", "60000")]), 0);
     let (homes, value) = (cluster.homes(0, 0, "k"), "x".repeat(100_000));
     let mut connection = cluster.connect(homes[0]);
     cluster.links().set_bandwidth(&homes[..2], &homes[2..], 300_000);
@@ -152,7 +153,7 @@ fn a_narrow_link_does_not_pace_a_quorum_of_the_other_nodes() {
 
 #[test]
 fn a_paged_read_is_retried_if_its_first_home_cannot_dial() {
-    let cluster = Cluster::start_linked(3, &[], 2);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 2);
     let homes = cluster.homes(0, 0, "set");
     let mut client = cluster.connect(homes[1]);
     client.done(&format!("SADD set{}", (0..100).map(|at| format!(" {at:0200}")).collect::<String>()));

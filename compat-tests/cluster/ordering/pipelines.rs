@@ -1,13 +1,78 @@
-//! Signals and commands without keys take effect after the earlier writes of their pipeline.
+//! A pipeline keeps its order. Where that holds only per key, signals and commands without keys still follow its writes.
 
 use super::race;
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::resp::{Value, request};
 use crate::harness::wait;
+use std::thread;
+use std::time::{Duration, Instant};
 
 #[test]
-fn a_worker_never_sees_a_job_before_its_data() {
-    let cluster = Cluster::start_linked(3, &[], 0);
+fn no_client_sees_a_pipelined_flag_before_its_data() {
+    let cluster = Cluster::start_linked(5, &[], 0);
+    cluster.links().set_round_trip(&[0, 1, 3], &[2, 4], 80);
+    let flag = cluster.key_where("flag", |homes| homes[..2] == [0, 1] || homes[..2] == [1, 0]);
+    let data = cluster.key_where("data", |homes| homes[0] == 2);
+    let (mut writer, mut reader, mut near_data) = (cluster.connect(0), cluster.connect(1), cluster.connect(2));
+    // A client under `MONITOR` runs its commands one by one.
+    for (round, monitors) in [(1, 0), (2, 1)] {
+        let mut monitors = Vec::from_iter((0..monitors).map(|_| cluster.connect(0)));
+        monitors.iter_mut().for_each(|monitor| drop(monitor.done("MONITOR")));
+        writer.send_lines(&[&format!("SET {data} {round}"), &format!("SET {flag} {round}")]);
+        let deadline = Instant::now() + Duration::from_secs(10);
+        // A pause between the reads would give the data time to arrive.
+        while reader.ask(&["GET", &flag]) != Value::Bulk(round.to_string().into()) {
+            assert!(Instant::now() < deadline, "the flag was never set");
+        }
+        assert_eq!(near_data.ask(&["GET", &data]), Value::Bulk(round.to_string().into()));
+    }
+}
+
+#[test]
+fn pipelined_reads_never_return_a_flag_that_is_newer_than_its_data() {
+    let cluster = Cluster::start_linked(5, &[], 0);
+    // Node 0 reads the data at once, and the flag only after a delay.
+    cluster.links().set_round_trip(&[0], &[2, 3, 4], 40);
+    let data = cluster.key_where("data", |homes| homes.contains(&0) && homes.contains(&1));
+    let flag = cluster.key_where("flag", |homes| !homes.contains(&0) && !homes.contains(&1));
+    for (write, read) in [("SET # ", "GET #"), ("HSET # field ", "HGET # field")] {
+        let (mut writer, mut reader) = (cluster.connect(1), cluster.connect(0));
+        writer.done(&format!("DEL {data} {flag}"));
+        let mut set = move |key: &str, number: u64| drop(writer.done(&format!("{}{number}", write.replace('#', key))));
+        [&data, &flag].into_iter().for_each(|key| set(key, 0));
+        thread::scope(|scope| {
+            let reading = scope.spawn(|| {
+                for _ in 0..8 {
+                    let replies = reader.run_lines([&read.replace('#', &flag), &read.replace('#', &data)]);
+                    let [flag, data] = replies.map(|reply| reply.text().parse::<u64>().expect("a number"));
+                    assert!(flag <= data, "{read}: flag {flag}, and then data {data}");
+                }
+            });
+            for number in (1..).take_while(|_| !reading.is_finished()) {
+                [&data, &flag].into_iter().for_each(|key| set(key, number));
+            }
+        });
+    }
+}
+
+#[test]
+fn a_key_without_a_majority_fails_only_its_own_commands_of_a_pipeline() {
+    let mut cluster = Cluster::start(5, &[]);
+    let lost = cluster.key_where("lost", |homes| homes.contains(&3) && homes.contains(&4));
+    let [first, last] = ["first", "last"].map(|prefix| cluster.key_where(prefix, |homes| !homes.contains(&3)));
+    cluster.nodes[3..].iter_mut().for_each(|node| node.kill9());
+    (0..3).for_each(|node| cluster.wait_until_reachable(node, &[0, 1, 2]));
+    for (command, expected) in [("SET # v", "+OK"), ("GET #", "\"v\"")] {
+        let lines = [&first, &lost, &last].map(|key| command.replace('#', key));
+        let [first, lost, last] = cluster.connect(0).run_lines(lines.each_ref().map(String::as_str));
+        assert_eq!([first.to_string(), last.to_string()], [expected; 2], "{command}");
+        assert!(lost.error().starts_with("UNAVAILABLE "), "{lost}");
+    }
+}
+
+#[test]
+fn a_worker_never_sees_a_job_before_its_data_in_a_best_effort_database() {
+    let cluster = Cluster::start_linked(3, &spread(&[("best-effort", "yes")]), 0);
     cluster.links().set_round_trip(&[0, 1], &[2], 80);
     let (mut producer, mut worker) = (cluster.connect(0), cluster.connect(1));
     for (signal, arguments) in [("RPUSH", "job"), ("ZADD", "1 job"), ("XADD", "* job 1")] {
@@ -21,7 +86,7 @@ fn a_worker_never_sees_a_job_before_its_data() {
 
 #[test]
 fn a_subscriber_never_gets_a_message_before_its_data() {
-    let cluster = Cluster::start_linked(3, &[], 0);
+    let cluster = Cluster::start_linked(3, &spread(&[]), 0);
     let (mut producer, mut subscriber) = (cluster.connect(0), cluster.connect(0));
     subscriber.done("SUBSCRIBE jobs");
     cluster.links().set_round_trip(&[0, 1], &[2], 80);

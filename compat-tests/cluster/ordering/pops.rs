@@ -1,7 +1,7 @@
 //! A blocking pop whose outcome was unknown puts its element back only if it has taken it.
 
 use super::failures::heal;
-use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::cluster::{Cluster, VIEW_SECONDS, spread};
 use crate::harness::links::Links;
 use crate::harness::table::{check, fits};
 use crate::harness::wait;
@@ -10,7 +10,7 @@ use crate::harness::wait;
 fn pop_in_doubt(cut: impl Fn(&Links, &[usize], &[usize])) -> (Cluster, Vec<usize>) {
     // The pop is in doubt only if it tries to commit in one round, which takes `everysec`. Otherwise it fails to get its
     // locks.
-    let cluster = Cluster::start_linked(3, &[("appendfsync", "everysec")], 2);
+    let cluster = Cluster::start_linked(3, &spread(&[("appendfsync", "everysec")]), 2);
     let homes = cluster.homes(0, 0, "jobs");
     let mut worker = cluster.connect(homes[0]);
     wait::until("a pop is in doubt", 4 * VIEW_SECONDS, || {

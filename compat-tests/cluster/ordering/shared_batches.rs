@@ -1,6 +1,6 @@
 //! Connections whose commands share a batch get their own replies, and do not wait for each other.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::resp::Connection;
 use crate::harness::wait;
 
@@ -80,7 +80,7 @@ fn a_write_that_waits_for_its_replicas_delays_no_other_write_of_its_frame() {
 
 #[test]
 fn a_locked_key_delays_no_other_write_of_its_frame() {
-    let cluster = Cluster::start(3, PATIENT);
+    let cluster = Cluster::start(3, &spread(PATIENT));
     let keys = ["locked", "free"].map(|prefix| cluster.key_where(prefix, |homes| homes[0] == 1));
     let (mut clients, mut script) = (Clients::new(&cluster, 2), cluster.connect(1));
     clients.share(|at| format!("SET {} old", keys[at]));

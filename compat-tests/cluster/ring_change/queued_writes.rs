@@ -1,6 +1,6 @@
 //! A write may start with one list of nodes and finish with another, in which the nodes have other positions.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::wait;
 use dynamis::domain::causality::NodeId;
 use dynamis::storage::data_dir::DataDir;
@@ -19,7 +19,7 @@ const KEYS: usize = 6;
 
 #[test]
 fn writes_that_wait_for_a_draft_survive_a_join() {
-    let mut cluster = Cluster::start_linked(3, SETTINGS, ROUND_TRIP_MS);
+    let mut cluster = Cluster::start_linked(3, &spread(SETTINGS), ROUND_TRIP_MS);
     let seeds = cluster.nodes[0].bus.to_string();
     // Nodes are listed in the order of their IDs, so this one shifts all the others.
     let lowest = NodeId::parse(&format!("{:0<40}", "0000000000000001")).unwrap();

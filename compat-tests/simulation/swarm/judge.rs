@@ -47,7 +47,7 @@ impl Judge {
     }
 
     /// Also returns the exception of each pair whose history was not checked to its end.
-    pub fn check(&mut self, pairs: Vec<Pair>) -> (Report, Vec<Exception>) {
+    pub fn check(&mut self, pairs: Vec<Pair>, orders_pipelines: bool) -> (Report, Vec<Exception>) {
         self.models.values_mut().for_each(Model::reset);
         let (mut report, shift_s) = (Report::default(), now_s() - EPOCH_S as i64);
         let mut exceptions = Vec::new();
@@ -60,7 +60,7 @@ impl Judge {
             });
             for (start, operations) in [(State::default(), operations)].into_iter().chain(second) {
                 let mut checker = Checker::new(workload.keys.clone(), workload.kind.bytes);
-                checker.start = start;
+                (checker.start, checker.orders_pipelines) = (start, orders_pipelines);
                 checker.record(operations.iter().map(|operation| shifted(operation.clone(), shift_s)).collect());
                 let window = checker.check(model).err();
                 let violation = window.map(|window| Violation {

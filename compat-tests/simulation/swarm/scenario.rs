@@ -122,7 +122,7 @@ pub struct Setup {
     pub lease_clocks: Option<Vec<u64>>,
 }
 
-/// From this seed on, most runs have the default `appendfsync`. The fixed seeds below it keep their scenarios.
+/// From this seed on, most runs have the default `appendfsync` and first homes. The fixed seeds below it keep their scenarios.
 const MOSTLY_DURABLE_FROM: u64 = 954_800_000;
 
 impl Setup {
@@ -218,7 +218,7 @@ impl Scenario {
         // With the seeds that cannot have leases, this makes a third of all.
         setup.lease_clocks = (options.random_ratio(3, 8) && setup.regions.is_empty() && setup.nodes <= 9)
             .then(|| (0..setup.nodes).map(|_| [1000, 1025, 1050][options.random_range(0..3)]).collect());
-        setup.has_default_first_homes = options.random_ratio(2, 3);
+        setup.has_default_first_homes = seed % 12 == 5 || (seed >= MOSTLY_DURABLE_FROM && options.random_ratio(2, 3));
         let steps =
             Walk { setup: &setup, random, steps: Vec::new(), active: Vec::new(), left_ms: OUTAGE_MS_MAX }.draw();
         mix.expiries = !steps.iter().any(|step| matches!(step, Step::Begin(Trouble::WrongClock(..))));

@@ -1,7 +1,7 @@
 //! Data that no complete replica can restore is never reported as absent. Requests for it fail until an operator
 //! accepts the loss with `DYN.ACCEPTLOSS`.
 
-use crate::harness::cluster::Cluster;
+use crate::harness::cluster::{Cluster, spread};
 use crate::harness::resp::{Connection, Value};
 use crate::harness::{info, wait};
 use crate::storage::transfers::Transfers;
@@ -169,7 +169,7 @@ fn only_the_slots_without_another_copy_are_refused() {
 /// it.
 #[test]
 fn fallback_nodes_do_not_answer_for_a_home_node_that_lost_its_store() {
-    let mut cluster = Cluster::start(3, &[FEW_PARTITIONS]);
+    let mut cluster = Cluster::start(3, &spread(&[FEW_PARTITIONS]));
     cluster.set_policy(0, 0, "N 2 R 1 W 2");
     cluster.connect(0).done("SET key value");
     let [wiped, down] = cluster.homes(0, 0, "key")[..] else { panic!("two home nodes") };

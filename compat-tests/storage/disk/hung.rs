@@ -1,7 +1,7 @@
 //! Tests nodes whose disks stop responding.
 
 use super::{BAD, RECOVERY_SECONDS, WRITES_PER_PHASE, assert_no_writes_lost, single_node_on, wait_until_writable};
-use crate::harness::cluster::{Cluster, VIEW_SECONDS};
+use crate::harness::cluster::{Cluster, VIEW_SECONDS, spread};
 use crate::harness::disk::BadDisk;
 use crate::harness::http::get;
 use crate::harness::info::total;
@@ -29,7 +29,8 @@ fn wait_for_other_sentinels(sentinel: SocketAddr, count: usize) {
 #[test]
 fn a_node_with_a_hung_disk_leaves_its_work_to_the_others_and_returns() {
     // The test must not depend on the speed of the machine.
-    let mut cluster = Cluster::prepared(3, &[("request-timeout-ms", "5000"), ("suspicion-timeout-ms", "10000")], None);
+    let mut cluster =
+        Cluster::prepared(3, &spread(&[("request-timeout-ms", "5000"), ("suspicion-timeout-ms", "10000")]), None);
     let Some(disk) = StillDisk::mount(&cluster.nodes[BAD].dir, 1024) else { return };
     let [admin, sentinels @ ..] = [(); 4].map(|()| SocketAddr::from(([127, 0, 0, 1], free_port())));
     cluster.nodes[BAD].set("admin-port", &admin.port().to_string());

@@ -127,6 +127,12 @@ impl RateLimit {
         self.bytes_per_s = self.bytes_per_s.clamp(self.floor(), settings.bytes_per_s_max);
     }
 
+    /// Records how many requests other nodes have sent for their clients in the [second](RateLimit::second) that has just
+    /// ended. A node without clients of its own still delays those.
+    pub fn add_peer_requests(&mut self, count: u64) {
+        self.is_busy |= count >= BUSY_REQUESTS;
+    }
+
     /// Records the request latencies of the past second, and adjusts the rate.
     pub fn second(&mut self, latencies: Latencies, now_ms: u64) {
         self.refill(now_ms);

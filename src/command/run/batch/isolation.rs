@@ -126,6 +126,9 @@ pub fn options(
         None if merges => TransactionKind::MergingCommands,
         None => TransactionKind::Commands,
     };
+    // A command that copies or deletes a large collection would run as a draft only to find that it does not fit.
+    let is_large = |key: &StorageKey| offload::is_large(0, coordinator.replica().paged_bytes(key));
+    let may_repeat = may_repeat && !(kind == TransactionKind::MultiKey && writes && keys.iter().any(is_large));
     let sharing = match (resets, has_script) {
         (0, false) => Sharing::Freely,
         (0, true) => Sharing::SameKeys,

@@ -324,7 +324,7 @@ impl Pass<'_> {
         {
             return Some(waits);
         }
-        if round.has_commands_on_several_keys() && self.is_ordered() {
+        if round.may_reorder() && self.is_ordered() {
             return None;
         }
         if round.is_unordered() { Some(self.run_as_round(round, now_ms, is_single_node).await) } else { None }
@@ -527,8 +527,10 @@ impl Pass<'_> {
 }
 
 impl Round {
-    fn has_commands_on_several_keys(&self) -> bool {
-        self.waiting.len() > 1 && self.operations.iter().any(|operation| operation.key != self.operations[0].key)
+    /// Whether it has several commands, other than the writes of one key.
+    fn may_reorder(&self) -> bool {
+        let is_other = |operation: &Operation| operation.kind.is_read() || operation.key != self.operations[0].key;
+        self.waiting.len() > 1 && self.operations.iter().any(is_other)
     }
 
     /// Whether the commands may run at the same time, and each may start again without overtaking another.

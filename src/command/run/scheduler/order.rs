@@ -16,20 +16,26 @@ pub(super) fn leading(tasks: &[Task], is_single_node: bool) -> usize {
     let first = places(&tasks[0]).next();
     let on_one_key = count(tasks, &|task| places(task).all(|place| Some(place) == first));
     let is_certain = |task: &Task| task.is_ordered && task.then.answers() && task.access != Access::Alone;
-    let only_reads = |task: &Task| task.operations.iter().all(|operation| operation.kind.is_read());
     // A read may have to be repeated for lack of memory, so no write follows it.
-    let writes = if is_single_node { count(tasks, &|task| is_certain(task) && !only_reads(task)) } else { 0 };
-    let reads = count(&tasks[writes..], &|task| is_certain(task) && only_reads(task));
+    let writes = if is_single_node { count(tasks, &|task| is_certain(task) && !is_one_read(task)) } else { 0 };
+    let reads = count(&tasks[writes..], &|task| is_certain(task) && is_one_read(task));
     on_one_key.max(writes + reads).max(1)
 }
 
-/// Makes a round take effect at one moment if it has ordered commands on several keys.
+/// Makes a round of ordered commands take effect at one moment, unless a key's own order already suffices.
 pub(super) fn join(going: &mut [Task]) {
     let first = going.first().and_then(|task| places(task).next());
-    if going.len() > 1 && going[0].is_ordered && going.iter().flat_map(places).any(|place| Some(place) != first) {
+    let has_several_keys = || going.iter().flat_map(places).any(|place| Some(place) != first);
+    // Two quorum reads of one key can reach different replicas.
+    if going.len() > 1 && going[0].is_ordered && (has_several_keys() || going.iter().all(is_one_read)) {
         let operations = going.iter_mut().flat_map(|task| &mut task.operations);
         operations.for_each(|operation| operation.local.joint = Some(NonZeroU32::MAX));
     }
+}
+
+/// Whether a task replies after one round of reads.
+fn is_one_read(task: &Task) -> bool {
+    task.then.answers() && !task.is_sequenced && task.operations.iter().all(|operation| operation.kind.is_read())
 }
 
 fn places(task: &Task) -> impl Iterator<Item = Place> {

@@ -60,6 +60,15 @@ impl ExpiryFilter {
         }
     }
 
+    /// Extends what is being recorded back to the expiries from `from_ms` on.
+    pub fn look_back(&self, from_ms: u64) {
+        for start in [&self.from_ms, &self.keys_from_ms] {
+            let earlier = |old: u64| (old != u64::MAX).then(|| old.min(from_ms));
+            // An error only means that recording is off.
+            let _ = start.fetch_update(Ordering::Relaxed, Ordering::Relaxed, earlier);
+        }
+    }
+
     /// Whether the expiries of keys are wanted, and not only those of hash fields.
     pub fn watches_keys(&self) -> bool {
         self.keys_from_ms.load(Ordering::Relaxed) != u64::MAX
