@@ -112,9 +112,14 @@ fn pipeline_takes_a_constant_number_of_round_trips() {
             "INCR #",
         ];
         assert_eq!(check(&mut run, "k0", &pipeline(&mix, 1), (1, 1, 2))?, Value::Integer(21));
-        check(&mut run, "k0", &pipeline(&["SET # v", "GET #", "INCR #", "HSET # f v", "DEL #"], 100), (2, 2, 2))?;
-        // Pushes start only once the earlier writes to other keys have succeeded.
-        check(&mut run, "k0", &pipeline(&["SET data:# v", "LPUSH jobs:# v"], 100), (4, 4, 4)).map(drop)
+        // Writes of several keys are one transaction: it is forwarded, takes its locks, and is voted on.
+        for mix in [&["SET # v", "GET #", "INCR #", "HSET # f v", "DEL #"][..], &["SET data:# v", "LPUSH jobs:# v"]] {
+            for node in 0..5 {
+                let (counted, _) = count(&mut run, node, &pipeline(mix, 100))?;
+                assert!(counted <= 3, "{mix:?} took {counted} round trips at n{node}");
+            }
+        }
+        Ok(())
     };
     run_history(history, None).unwrap();
 }
@@ -128,6 +133,7 @@ fn messages_and_tracking_do_not_split_a_pipeline() {
         for (first, each, most) in [
             ("PING", "SET a# v;PUBLISH changed #", 3),
             (tracking, "CLIENT CACHING YES;MULTI;PTTL a#;GET a#;EXEC", 6),
+            (tracking, "CLIENT CACHING YES;GET a#", 4),
             (tracking, "INCR n;GET n", 4),
             (tracking, "EVAL return(redis.call('INCR',KEYS[1])) 1 b#", 6),
         ] {

@@ -97,6 +97,20 @@ fn a_subscriber_never_gets_a_message_before_its_data() {
 }
 
 #[test]
+fn messages_between_the_writes_of_a_pipeline_keep_their_replies_and_their_order() {
+    let cluster = Cluster::start(3, &[]);
+    let mut subscriber = cluster.connect(1);
+    subscriber.done("SUBSCRIBE room");
+    for node in 0..3 {
+        let lines =
+            ["SET a 1", "PUBLISH room one", "INCR a", "PUBLISH nobody x", "PUBLISH room two", "SET b 5", "GET a"];
+        assert_eq!(format!("{:?}", cluster.connect(node).run_lines(lines)), r#"[+OK, :1, :2, :0, :1, +OK, "2"]"#);
+        let messages = [(); 2].map(|()| subscriber.receive().expect("a message").items()[2].text());
+        assert_eq!(messages, ["one", "two"]);
+    }
+}
+
+#[test]
 fn keys_does_not_list_a_key_that_its_pipeline_has_moved() {
     let cluster = Cluster::single(&[]);
     let mut connection = cluster.connect(0);

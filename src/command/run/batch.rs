@@ -365,7 +365,7 @@ impl<'a, P> RequestBatch<'a, P> {
     /// Runs a command's handler, or queues or refuses it.
     fn dispatch(&mut self, number: usize) -> Step {
         let position = self.order[number];
-        if !self.ready_replies.is_empty() {
+        if !self.ready_replies.is_empty() && !self.is_postponed(position) {
             return Step::Reply(self.replay(position));
         }
         let arguments = &self.requests[position].arguments[..];
@@ -426,6 +426,11 @@ impl<'a, P> RequestBatch<'a, P> {
             (Some(watching), Some(entry)) => watching.listen((number, entry), arguments, self.session.stored(), step),
             _ => step,
         }
+    }
+
+    /// Whether a request among those of a [`pipeline`] that has run has yet to run itself.
+    fn is_postponed(&self, position: usize) -> bool {
+        self.pending[position].publishes() && !self.pending[position].child && self.session.transaction.is_none()
     }
 
     /// Returns the reply of a command that has already run, and repeats its effect on the session.
@@ -615,7 +620,7 @@ impl<P: Presence + Sync> Host for RequestBatch<'_, P> {
         let PendingReply { found, scope, .. } = &self.pending[self.order[number]];
         !self.isolation.is_open()
             && found.is_some_and(|entry| entry.command.group != Group::Dynamis)
-            && pipeline::is_ordered(&self.server.coordinator, self.session.port_kind, *scope)
+            && isolation::is_ordered(&self.server.coordinator, self.session.port_kind, *scope)
     }
 
     fn is_signal(&self, number: usize) -> bool {

@@ -227,7 +227,7 @@ impl<P: Presence + Sync> RequestBatch<'_, P> {
         let (mut replies, mut is_queueing) = (Vec::new(), false);
         for pending in &self.pending[segment.positions.clone()] {
             is_queueing = (is_queueing || pending.opens_queue()) && !pending.runs_queue();
-            if !is_queueing {
+            if !is_queueing && !segment.postpones(pending) {
                 replies.push(if pending.is(flag::READONLY) {
                     failure::reply_to_read(cause.clone())
                 } else {

@@ -23,7 +23,7 @@ use crate::dynamo::transaction::queue::Sharing;
 use crate::resp::reply::Reply;
 use crate::resp::request::Request;
 use crate::runtime::offload;
-use crate::session::{PortKind, Session};
+use crate::session::{PortKind, Scope, Session};
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -60,6 +60,14 @@ pub fn is_wanted(coordinator: &Coordinator, session: &Session, entry: &Entry, re
         }
     };
     is_transaction && entry.command.takes(request.arguments.len()) && session.is_logged_in() && !session.is_script
+}
+
+/// Whether the Redis commands of a connection are [ordered](super::pipeline) across their keys.
+#[inline]
+pub(super) fn is_ordered(coordinator: &Coordinator, port_kind: PortKind, scope: Scope) -> bool {
+    coordinator.is_single_node()
+        || (port_kind == PortKind::Plain
+            && coordinator.orders_all_keys(scope.databases.stored(scope.database), (scope.r, scope.w)))
 }
 
 /// Whether a single node can read all the collections of a request in one step, which needs no locks.

@@ -94,6 +94,10 @@ impl PendingReply {
         self.found.is_some_and(|entry| entry.command.is(flag))
     }
 
+    pub fn publishes(&self) -> bool {
+        self.found.is_some_and(|entry| entry.command.publishes())
+    }
+
     pub fn opens_queue(&self) -> bool {
         self.found.is_some_and(|entry| entry.name == "multi")
     }

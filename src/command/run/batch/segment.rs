@@ -9,6 +9,7 @@
 use super::admit::admit;
 use super::isolation::{SHARED_MAX, SHARED_SCRIPTS_MAX, is_pinned};
 use super::message::Shape;
+use super::pending_reply::PendingReply;
 use super::{RequestBatch, blocking};
 use crate::command::cluster::redirect;
 use crate::command::table::group::Group;
@@ -42,6 +43,9 @@ pub struct Segment {
     /// The requests' declared and watched keys, and the [busy keys](crate::command::script::busy_keys) of its scripts.
     pub keys: SmallVec<[Token; 4]>,
     pub totals: Totals,
+    /// Whether the `PUBLISH` commands among the requests stay out of the transaction, and run after it. Keyspace events
+    /// rule that out, because they stay in order with messages.
+    pub postpones_messages: bool,
     pub(super) bytes_max: usize,
 }
 
@@ -53,8 +57,14 @@ impl Segment {
             positions: first..first,
             keys: SmallVec::new(),
             totals: Totals::default(),
+            postpones_messages: false,
             bytes_max: BYTES_MAX,
         }
+    }
+
+    /// Whether a request at one of its positions runs after the transaction.
+    pub(super) fn postpones(&self, pending: &PendingReply) -> bool {
+        self.postpones_messages && pending.publishes()
     }
 
     /// Whether the segment can run on another node.
@@ -74,6 +84,7 @@ pub struct Totals {
     pub has_exec: bool,
     /// How many of the requests may write or publish.
     pub writes: usize,
+    pub reads: usize,
     is_pinned: bool,
     bytes: usize,
     arguments: usize,
@@ -131,7 +142,8 @@ impl<P> RequestBatch<'_, P> {
     /// The requests of a segment, as a new connection would have to send them.
     pub(super) fn requests_of(&self, segment: &Segment) -> Vec<&Request> {
         let queued = self.session.transaction.iter().flat_map(|queue| [&*MULTI].into_iter().chain(queue.requests()));
-        queued.chain(&self.requests[segment.positions.clone()]).collect()
+        let own = segment.positions.clone().filter(|at| !segment.postpones(&self.pending[*at]));
+        queued.chain(own.map(|at| &self.requests[at])).collect()
     }
 
     /// Extends a segment by one unit. After `None`, the segment may contain a part of that unit.
@@ -189,6 +201,7 @@ impl<P> RequestBatch<'_, P> {
         totals.bytes += arguments.iter().map(|argument| argument.len() + size_of::<Bytes>()).sum::<usize>();
         totals.arguments += arguments.len();
         totals.scripts += usize::from(command.runs_script());
+        totals.reads += usize::from(command.is(flag::READONLY));
         totals.writes += usize::from(!command.is(flag::READONLY));
         let is_refused =
             self.session.port_kind == PortKind::ClusterView && redirect::leaves_the_database(arguments).is_some();

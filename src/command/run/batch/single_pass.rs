@@ -15,7 +15,7 @@ use super::admit::{permission_refusal, upgrade_refusal};
 use super::count::Lookups;
 use super::pending_reply::{ClientReply, finish_error};
 use super::reply_memory::ReplyMemory;
-use super::{accesses, blocking, isolation, pipeline, read_time, script_call};
+use super::{accesses, blocking, isolation, read_time, script_call};
 use crate::command::cluster::redirect;
 use crate::command::connection::transaction::QUEUED;
 use crate::command::handlers::handler;
@@ -309,7 +309,7 @@ impl Pass<'_> {
     }
 
     fn is_ordered(&self) -> bool {
-        pipeline::is_ordered(&self.server.coordinator, self.session.port_kind, self.session.scope)
+        isolation::is_ordered(&self.server.coordinator, self.session.port_kind, self.session.scope)
     }
 
     async fn run_commands(&mut self, is_single_node: bool) -> Option<Waits> {

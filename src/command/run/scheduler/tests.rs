@@ -547,7 +547,7 @@ async fn a_signal_waits_only_for_earlier_writes_of_data() {
 async fn on_a_single_node_writes_and_the_reads_after_them_take_effect_at_one_moment() {
     use Order::{Bump, Set, Signal};
     assert_eq!(schedule(&[Set(1, 1), Signal(0, 1)], true).await, (vec![2], vec![u32::MAX; 2]));
-    assert_eq!(schedule(&[Bump(vec![1]), Signal(0, 1)], true).await.0, [1, 2]);
+    assert_eq!(schedule(&[Bump(vec![1]), Signal(0, 1)], true).await.0, [1, 1, 1]);
     assert_eq!(schedule(&[Set(1, 1), Order::Get(2), Set(3, 1)], true).await.0, [2, 1]);
 }
 
