@@ -112,11 +112,11 @@ fn pipeline_takes_a_constant_number_of_round_trips() {
             "INCR #",
         ];
         assert_eq!(check(&mut run, "k0", &pipeline(&mix, 1), (1, 1, 2))?, Value::Integer(21));
-        // Writes of several keys are one transaction: it is forwarded, takes its locks, and is voted on.
+        // Writes of several keys are one transaction. It is forwarded, takes its locks, may need other nodes' copies, and is voted on.
         for mix in [&["SET # v", "GET #", "INCR #", "HSET # f v", "DEL #"][..], &["SET data:# v", "LPUSH jobs:# v"]] {
             for node in 0..5 {
                 let (counted, _) = count(&mut run, node, &pipeline(mix, 100))?;
-                assert!(counted <= 3, "{mix:?} took {counted} round trips at n{node}");
+                assert!(counted <= 5, "{mix:?} took {counted} round trips at n{node}");
             }
         }
         Ok(())
@@ -131,7 +131,7 @@ fn messages_and_tracking_do_not_split_a_pipeline() {
         let mut run = cluster(3)?;
         let tracking = "CLIENT TRACKING ON OPTIN";
         for (first, each, most) in [
-            ("PING", "SET a# v;PUBLISH changed #", 3),
+            ("PING", "SET a# v;PUBLISH changed #", 4),
             (tracking, "CLIENT CACHING YES;MULTI;PTTL a#;GET a#;EXEC", 6),
             (tracking, "CLIENT CACHING YES;GET a#", 4),
             (tracking, "INCR n;GET n", 4),

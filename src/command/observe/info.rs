@@ -57,10 +57,16 @@ const COUNTING_WAIT_MAX: Duration = Duration::from_millis(200);
 pub fn info(context: &mut CommandContext, arguments: &[Bytes]) -> Step {
     let (server, port_kind, mut wanted) = (context.server.clone(), context.session.port_kind, wanted(&arguments[1..]));
     let is_counting = server.coordinator.replica().is_backfilling();
-    if !wanted.contains(&KEYSPACE) || !is_counting {
+    // A cluster client expects its writes in the count of their slots' master, which may have been the last to vote.
+    let awaits_drafts =
+        port_kind == PortKind::ClusterView && context.may_wait && !server.coordinator.locks.drafts.is_empty();
+    if !wanted.contains(&KEYSPACE) || !(is_counting || awaits_drafts) {
         return done(Reply::Verbatim(render(&server, port_kind, &wanted)));
     }
     Step::Wait(Box::pin(async move {
+        if awaits_drafts {
+            let _ = tokio::time::timeout(COUNTING_WAIT_MAX, server.coordinator.locks.drafts.all_closed()).await;
+        }
         let counted = server.coordinator.replica().counted();
         let is_counted = match wanted == [KEYSPACE] {
             true => counted.await,

@@ -38,7 +38,6 @@
 //! - Among the other commands, a [signal](Host::is_signal) takes effect only after the earlier writes of other kinds, so a
 //!   worker never sees a job before its data. A write that follows a signal on the same key, such as `LTRIM`, counts as
 //!   part of that signal. Otherwise each such pair would cost two rounds.
-
 //! - The operations of `MGET` and similar commands are [joint](crate::dynamo::message::operation::LocalOptions::joint).
 //!
 //! # Retries
@@ -116,7 +115,7 @@ pub trait Host {
     fn keeps_order(&self, number: usize) -> bool;
     /// Whether other clients wait for this command's write, as for a push to a queue.
     fn is_signal(&self, number: usize) -> bool;
-    /// Whether a round with a joint operation takes effect at one moment, as it does on a single node.
+    /// Whether a round with joint writes takes effect at one moment, as it does on a single node.
     fn can_join_round(&self) -> bool;
     /// Whether these operations may be steps of an [`OperationKind::Sequence`].
     fn can_sequence(&self, operations: &[Operation]) -> bool;

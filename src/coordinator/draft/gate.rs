@@ -271,6 +271,14 @@ impl DraftGate {
         self.unfenced(keys)
     }
 
+    /// Waits for the drafts that are open now.
+    pub async fn all_closed(&self) {
+        let closed =
+            |(_, notify): &mut (_, Option<Arc<Notify>>)| notify.get_or_insert_default().clone().notified_owned();
+        let all = Vec::from_iter(self.state.lock().open.values_mut().map(closed));
+        join_all(all).await;
+    }
+
     /// Whether the writes of a key have to lock it first.
     pub fn is_suspended(&self, key: Token, now: Instant) -> bool {
         let state = self.state.lock();

@@ -3,8 +3,8 @@
 //! Four kinds of work begin at such a boundary: an [isolated](super::isolation) part of the batch, one attempt of a
 //! [blocking] command, a [pipeline](super::pipeline) of plain commands, and a run of consecutive scripts.
 //!
-//! The scripts run at the boundary itself, and so does work that
-//! is [forwarded](super::forwarding). Those commands then only collect the replies, and cannot be held back any more.
+//! The scripts run at the boundary itself, and so does work that is [forwarded](super::forwarding). Those commands then
+//! only collect the replies, and cannot be held back any more.
 //!
 //! # The order of keyspace events
 //! A plain write holds no lock when its client's node learns its outcome, so the event of the next write could overtake

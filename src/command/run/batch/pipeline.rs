@@ -1,8 +1,8 @@
 //! Keeps a pipeline in order, as one Redis does, without a round for each command.
 //!
 //! # Contract
-//! - A single node keeps the order of every pipeline. A cluster does so on `port`, for the Redis commands on a strict
-//!   database. The others are ordered per key.
+//! - Redis commands keep their order on a single node, and in a cluster on `port` if their database is strict. All
+//!   other commands are ordered per key.
 //! - From a write on, consecutive commands that write again and use several keys run as one [mixed](Shape::Mixed)
 //!   transaction. A `PUBLISH` among them waits until that has committed.
 //! - If that is refused, it has changed nothing. The [scheduler](crate::command::run::scheduler) then keeps the order by

@@ -2,8 +2,8 @@
 //!
 //! Each command's handler names its operations. A single node then runs them to completion, in order and in any mix, and
 //! commits their writes together. If some are between `MULTI` and `EXEC`, all of them share one transaction. A cluster
-//! sends them as one round, if their order allows that. If they are transactions that change nothing, or reads of several keys,
-//! it first tries to run them without locks.
+//! sends them as one round, if their order allows that. If they are transactions that change nothing, or reads of several
+//! keys, it first tries to run them without locks.
 //!
 //! # Contract
 //! - Replies, statistics and records are the same as with the scheduler. `src/node/tests.rs` runs both.

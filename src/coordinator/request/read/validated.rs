@@ -1,4 +1,4 @@
-//! Validated reads in a cluster, for commands such as `MGET` that read several keys in one round.
+//! Validated reads in a cluster, for pipelines and for commands such as `MGET` that read several keys in one round.
 //!
 //! This is a *double collect*. The keys are read, and then their versions are read again. If none has changed, all the
 //! values were current at the moment between the two rounds. Only after a conflict are the keys locked and read again.
@@ -68,7 +68,7 @@ pub async fn run(
     if repeated.is_empty() {
         return (outcomes, times);
     }
-    // A flush or swap has to wait for these reads too. A caller without a state is part of a command that has passed it.
+    // A flush or swap has to wait for these reads too. A caller without a state is part of a command for which they wait.
     let _guard = match caller.state {
         Some(_) => Some(coordinator.participant.barriers.commands.guard().await),
         None => None,
