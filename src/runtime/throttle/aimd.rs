@@ -42,6 +42,9 @@ const DISTURBANCE_US_MIN: u64 = 1000;
 /// A second is busy if it has at least this many requests. Fewer have no meaningful 99th percentile.
 const BUSY_REQUESTS: u64 = 100;
 
+/// It is also busy with this many requests from other nodes. A joining node gets only the writes, and of only some keys.
+const BUSY_PEER_REQUESTS: u64 = 20;
+
 /// Each second, the rate may rise by the maximum divided by this number.
 pub const STEP_PART: u64 = 16;
 
@@ -130,7 +133,7 @@ impl RateLimit {
     /// Records how many requests other nodes have sent for their clients in the [second](RateLimit::second) that has just
     /// ended. A node without clients of its own still delays those.
     pub fn add_peer_requests(&mut self, count: u64) {
-        self.is_busy |= count >= BUSY_REQUESTS;
+        self.is_busy |= count >= BUSY_PEER_REQUESTS;
     }
 
     /// Records the request latencies of the past second, and adjusts the rate.

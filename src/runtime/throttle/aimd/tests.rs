@@ -131,9 +131,9 @@ proptest! {
 #[test]
 fn the_requests_of_other_nodes_make_a_second_busy() {
     let mut limit = RateLimit::new(Settings { target_us: 50_000, bytes_per_s_max: 1 << 20 }, 0);
-    for (at, count) in (1..).zip([BUSY_REQUESTS, BUSY_REQUESTS - 1]) {
+    for (at, count) in (1..).zip([BUSY_PEER_REQUESTS, BUSY_PEER_REQUESTS - 1]) {
         limit.second(Latencies::default(), at * 1000);
         limit.add_peer_requests(count);
-        assert_eq!(limit.is_busy(), count == BUSY_REQUESTS);
+        assert_eq!(limit.is_busy(), count == BUSY_PEER_REQUESTS);
     }
 }
