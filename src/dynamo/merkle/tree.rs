@@ -14,6 +14,8 @@ use crate::util::codec::{Damaged, Reader, put_u16};
 use crate::util::prefetch::prefetch;
 use parking_lot::Mutex;
 use std::mem::offset_of;
+use std::ops::Range;
+use std::sync::OnceLock;
 
 /// The number of leading token bits that select a leaf.
 pub const LEAF_BITS: u8 = 18;
@@ -23,6 +25,9 @@ pub const SLOT_BITS: u8 = 14;
 
 /// Leaves in a slot.
 pub const SLOT_LEAVES: usize = 1 << (LEAF_BITS - SLOT_BITS);
+
+/// The slots that are allocated together.
+const BLOCK_SLOTS: usize = 128;
 
 /// A node of the tree: the tokens whose first `bits` bits are `index`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,24 +67,44 @@ struct Slot {
     leaves: [Sum; SLOT_LEAVES],
 }
 
-/// One database's tree. It takes 7 MiB regardless of the number of keys.
+type Block = Box<[Mutex<Slot>]>;
+
+/// One database's tree. It takes up to 7 MiB, which a few hundred keys already need.
 pub struct Tree {
-    slots: Box<[Mutex<Slot>]>,
+    /// Each is allocated on its first change, because a flush in a transaction writes one key to every database.
+    blocks: Box<[OnceLock<Block>]>,
 }
 
 impl Default for Tree {
     fn default() -> Tree {
-        Tree { slots: (0..SLOTS).map(|_| Mutex::default()).collect() }
+        Tree { blocks: (0..usize::from(SLOTS) / BLOCK_SLOTS).map(|_| OnceLock::new()).collect() }
     }
 }
 
 impl Tree {
+    /// Returns `None` for a slot that is certain to be empty.
+    #[inline]
+    fn slot(&self, number: usize) -> Option<&Mutex<Slot>> {
+        Some(&self.blocks[number / BLOCK_SLOTS].get()?[number % BLOCK_SLOTS])
+    }
+
+    #[inline]
+    fn slot_to_change(&self, number: usize) -> &Mutex<Slot> {
+        let allocate = || (0..BLOCK_SLOTS).map(|_| Mutex::default()).collect();
+        &self.blocks[number / BLOCK_SLOTS].get_or_init(allocate)[number % BLOCK_SLOTS]
+    }
+
+    /// Those of some slots that may hold anything, with their numbers.
+    fn slots(&self, numbers: Range<usize>) -> impl Iterator<Item = (usize, &Mutex<Slot>)> {
+        numbers.filter_map(|number| Some((number, self.slot(number)?)))
+    }
+
     /// Adds the difference between a new and an old sum to a leaf.
     pub fn add(&self, leaf: u32, difference: Sum) {
         if difference == Sum::default() {
             return;
         }
-        let slot = &mut *self.slots[leaf as usize / SLOT_LEAVES].lock();
+        let slot = &mut *self.slot_to_change(leaf as usize / SLOT_LEAVES).lock();
         slot.total.add(difference);
         slot.leaves[leaf as usize % SLOT_LEAVES].add(difference);
         slot.changes = slot.changes.wrapping_add(1);
@@ -87,7 +112,7 @@ impl Tree {
 
     /// Prefetches the memory that a change at `token` will touch.
     pub fn prefetch(&self, token: Token) {
-        let slot = &self.slots[usize::from(token.slot())];
+        let Some(slot) = self.slot(usize::from(token.slot())) else { return };
         let leaves = slot.data_ptr().wrapping_byte_add(offset_of!(Slot, leaves)).cast::<Sum>();
         prefetch(slot, size_of_val(slot) - size_of::<[Sum; SLOT_LEAVES]>());
         prefetch(leaves.wrapping_add(Run::leaf_of(token) as usize % SLOT_LEAVES), size_of::<Sum>());
@@ -99,11 +124,11 @@ impl Tree {
         let index = run.index as usize;
         if run.bits <= SLOT_BITS {
             let slots = 1 << (SLOT_BITS - run.bits);
-            self.slots[index * slots..(index + 1) * slots].iter().for_each(|slot| sum.add(slot.lock().total));
+            self.slots(index * slots..(index + 1) * slots).for_each(|(_, slot)| sum.add(slot.lock().total));
         } else {
             let leaves = 1 << (LEAF_BITS - run.bits);
             let first = index * leaves;
-            let slot = self.slots[first / SLOT_LEAVES].lock();
+            let Some(slot) = self.slot(first / SLOT_LEAVES).map(Mutex::lock) else { return sum };
             slot.leaves[first % SLOT_LEAVES..][..leaves].iter().for_each(|leaf| sum.add(*leaf));
         }
         sum
@@ -112,23 +137,28 @@ impl Tree {
     /// The low 64 bits of a leaf's hash.
     #[inline]
     pub fn leaf_hash(&self, leaf: u32) -> u64 {
-        self.slots[leaf as usize / SLOT_LEAVES].lock().leaves[leaf as usize % SLOT_LEAVES].hash() as u64
+        let slot = self.slot(leaf as usize / SLOT_LEAVES);
+        slot.map_or_else(Sum::default, |slot| slot.lock().leaves[leaf as usize % SLOT_LEAVES]).hash() as u64
     }
 
     /// Like [`Tree::leaf_hash`], for all leaves of that leaf's slot at one instant.
     pub fn slot_hashes(&self, leaf: u32) -> [u64; SLOT_LEAVES] {
-        self.slots[leaf as usize / SLOT_LEAVES].lock().leaves.map(|sum| sum.hash() as u64)
+        self.leaves(leaf as usize / SLOT_LEAVES).map(|sum| sum.hash() as u64)
+    }
+
+    fn leaves(&self, slot: usize) -> [Sum; SLOT_LEAVES] {
+        self.slot(slot).map_or_else(Default::default, |slot| slot.lock().leaves)
     }
 
     /// The change count of a leaf's slot, to pass to [`Tree::correct`].
     pub fn changes(&self, leaf: u32) -> u32 {
-        self.slots[leaf as usize / SLOT_LEAVES].lock().changes
+        self.slot(leaf as usize / SLOT_LEAVES).map_or(0, |slot| slot.lock().changes)
     }
 
     /// Replaces a leaf with a recomputed sum, unless its slot has changed since [`Tree::changes`]. Returns whether it
     /// did.
     pub fn correct(&self, leaf: u32, changes: u32, counted: Sum) -> bool {
-        let mut slot = self.slots[leaf as usize / SLOT_LEAVES].lock();
+        let mut slot = self.slot_to_change(leaf as usize / SLOT_LEAVES).lock();
         if slot.changes != changes {
             return false;
         }
@@ -140,7 +170,7 @@ impl Tree {
 
     /// The first nonempty leaf at or after `from`.
     pub fn next_held(&self, from: u32) -> Option<u32> {
-        self.slots.iter().enumerate().skip(from as usize / SLOT_LEAVES).find_map(|(number, slot)| {
+        self.slots(from as usize / SLOT_LEAVES..usize::from(SLOTS)).find_map(|(number, slot)| {
             let slot = Some(slot.lock()).filter(|slot| slot.total != Sum::default())?;
             let mut leaves = ((number * SLOT_LEAVES) as u32..).zip(&slot.leaves);
             leaves.find(|(leaf, sum)| *leaf >= from && **sum != Sum::default()).map(|(leaf, _)| leaf)
@@ -154,17 +184,17 @@ impl Tree {
             let held = move |place: &usize| leaves[*place] != Sum::default();
             (0..SLOT_LEAVES).filter(held).map(move |place| (number * SLOT_LEAVES + place) as u32)
         };
-        self.slots.iter().enumerate().flat_map(held).collect()
+        self.slots(0..usize::from(SLOTS)).flat_map(held).collect()
     }
 
     pub fn clear(&self) {
-        self.slots.iter().for_each(|slot| *slot.lock() = Slot::default());
+        self.slots(0..usize::from(SLOTS)).for_each(|(_, slot)| *slot.lock() = Slot::default());
     }
 
     /// Appends a bitmap of a slot's nonempty leaves (u16), and their sums.
     pub fn encode_slot(&self, slot: u16, out: &mut Vec<u8>) {
-        let slot = self.slots[usize::from(slot)].lock();
-        let held = || slot.leaves.iter().enumerate().filter(|(_, leaf)| **leaf != Sum::default());
+        let leaves = self.leaves(usize::from(slot));
+        let held = || leaves.iter().enumerate().filter(|(_, leaf)| **leaf != Sum::default());
         put_u16(out, held().map(|(at, _)| 1 << at).sum());
         held().for_each(|(_, leaf)| leaf.encode(out));
     }
