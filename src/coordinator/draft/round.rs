@@ -74,7 +74,12 @@ struct State<A> {
     turn: Option<TakeoverGuard>,
     /// Present while the log has the note.
     note_key: Option<Bytes>,
+    /// The result of the note's fsync, if its thread has overtaken the one that sends the offers.
+    early_fsync: Option<Synced>,
 }
+
+/// How long an fsync took in microseconds, or `None` if it has failed.
+type Synced = Option<u64>;
 
 /// The first offers for one voter.
 struct Frame {
@@ -177,7 +182,7 @@ impl<A: Author> Round<A> {
         let may_vote = |node: usize| participant.first_homes.voter_contact(view, node as u16) != Contact::Skipped;
         let has_reserves = left_out.iter().filter_map(|tag| view.index_of_tag(*tag)).any(may_vote);
         let note_key = note.is_some().then(|| round_note_key(number, &left_out));
-        let state = Mutex::new(State { proposals, turn, note_key: note_key.clone() });
+        let state = Mutex::new(State { proposals, turn, note_key: note_key.clone(), early_fsync: None });
         let (sent, runtime) = (Instant::now(), Handle::current());
         let round = Arc::new(Round { setting, number, logs_writes, sync, has_reserves, sent, runtime, state });
         let Some(note_key) = note_key else { return round.offer(frames, true) };
@@ -195,9 +200,8 @@ impl<A: Author> Round<A> {
             }
         });
         if is_early {
-            replica.submit(Batch::barrier(), sync, move |synced| match synced {
-                Ok(committed) => round.vote(committed.fsync_us),
-                Err(_) => round.step_all(OWN_DISK, Event::Synced(false)),
+            replica.submit(Batch::barrier(), sync, move |synced| {
+                round.synced(synced.ok().map(|committed| committed.fsync_us))
             });
         }
     }
@@ -218,6 +222,7 @@ impl<A: Author> Round<A> {
             }
         }
         let bytes = state.proposals.iter().map(|proposal| size_of_writes(&proposal.draft.writes)).sum();
+        let early_fsync = state.early_fsync.take();
         drop(state);
         let (time, now) = (self.setting.participant.peers.time_for(bytes), Instant::now());
         for Frame { node, body, positions } in frames {
@@ -230,6 +235,21 @@ impl<A: Author> Round<A> {
         }
         if self.has_reserves {
             self.settle_if_unanswered();
+        }
+        early_fsync.into_iter().for_each(|synced| self.synced(synced));
+    }
+
+    /// Handles the end of the fsync of a note that is offered early. It counts only once the note is known to be logged.
+    fn synced(self: &Arc<Self>, synced: Synced) {
+        let mut state = self.state.lock();
+        if state.proposals.iter().any(|proposal| proposal.machine.stage() == Stage::Logging) {
+            state.early_fsync = Some(synced);
+            return;
+        }
+        drop(state);
+        match synced {
+            Some(fsync_us) => self.vote(fsync_us),
+            None => self.step_all(OWN_DISK, Event::Synced(false)),
         }
     }
 
@@ -324,7 +344,7 @@ impl<A: Author> Round<A> {
         let (storing, voiding, seconded, released, actions) = Default::default();
         let mut work = Work { batch, sync: false, storing, voiding, seconded, released, actions };
         let (mut effects, mut state) = (Effects::default(), self.state.lock());
-        let State { proposals, note_key, turn } = &mut *state;
+        let State { proposals, note_key, turn, .. } = &mut *state;
         let is_storing = |proposal: &Proposal<A>| proposal.machine.stage() == Stage::Storing;
         let was_storing = note_key.is_some() && proposals.iter().any(is_storing);
         for &at in positions {
